@@ -212,6 +212,14 @@ groups:
           summary: Over 5 % of event handler calls are failing
           description: The gateway's log names the handler and the failure.
 
+      - alert: OncewireConnectsWaiting
+        expr: oncewire_connects_waiting > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Clients come faster than a connect handler answers
+          description: The gateway's log names the handler. Give it more workers, or make it faster.
+
       - alert: OncewireRestFailing
         expr: |
           sum without (operation, status) (rate(oncewire_rest_requests_total{status=~"5.."}[5m]))

@@ -18,8 +18,8 @@ use crate::engine::{Engine, KeyedSemaphore};
 use crate::identity::Authenticator;
 
 /// The capacity of the pool of `disconnected` events for sessions that a handler accepted but that never
-/// opened.
-pub const DISCONNECT_EVENTS_MAX: usize = 256;
+/// opened. An event counts once, and once more for each KiB of its size.
+pub const DISCONNECT_EVENTS_MAX: usize = 4096;
 
 /// The dependencies of client sockets on the rest of the gateway.
 pub struct Edge {
@@ -39,7 +39,7 @@ pub struct Edge {
 pub(super) struct Shared {
     pub edge: Edge,
     pub admission: Arc<Admission>,
-    /// Limits the concurrent `disconnected` events for sessions that never opened. If the application's
+    /// Limits the pending `disconnected` events for sessions that never opened. If the application's
     /// `connect` event handler accepts a session that then fails to open, the application is told so with
     /// such an event. An event that the pool refuses is dropped.
     pub disconnect_events: Arc<Pool>,

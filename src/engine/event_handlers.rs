@@ -1,11 +1,16 @@
 //! The interface to the application's event handlers. The `events` module implements it with webhooks.
 
+use std::sync::Arc;
+
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
 use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, PresenceNotification};
-use oncewire_protocol::session::{Account, Charge, Principal};
+use oncewire_protocol::session::{Account, Charge, Pool, Principal};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{ConnectKind, ConnectTurn};
 
 /// Returns the number of file descriptors that sockets, open hubs and event handlers may still take.
 pub type SpareDescriptors = Box<dyn Fn() -> usize + Send + Sync>;
@@ -29,6 +34,19 @@ pub trait EventHandlers: Send + Sync + 'static {
     /// Returns true if the hub has a handler for `disconnected` events.
     fn has_disconnected_handler(&self, hub: &HubName) -> bool;
 
+    /// Returns the turn that the caller of `connect` must wait for, and hold during the call. Returns `None` if there
+    /// is no limit.
+    ///
+    /// # Errors
+    /// Fails with `Busy` if too many clients wait.
+    fn connect_turn(
+        &self,
+        _request: &ConnectRequest,
+        _kind: ConnectKind,
+    ) -> Result<Option<ConnectTurn>, ConnectError> {
+        Ok(None)
+    }
+
     /// Asks the `connect` handler to accept a new session or a renewal, and to set its user, roles and groups.
     /// Without a handler the request is accepted unchanged.
     fn connect(
@@ -48,6 +66,11 @@ pub trait EventHandlers: Send + Sync + 'static {
 
     /// Charges `account` for a response of `bytes` bytes that is kept after its call, if responses have a budget.
     fn charge_response(&self, _account: Account, _bytes: usize) -> Option<Charge> {
+        None
+    }
+
+    /// Returns the pool of the handler's `disconnected` events in flight for sessions that never opened, if it has one.
+    fn unopened_disconnects(&self, _hub: &HubName) -> Option<Arc<Pool>> {
         None
     }
 
@@ -96,6 +119,8 @@ pub struct ConnectRequest {
     pub certificate: Option<Vec<u8>>,
     /// The connection state of the session that is to be renewed, if it has one.
     pub state: Option<HandlerState>,
+    /// Cancelled when the client has left. The event is then no longer retried.
+    pub client_left: CancellationToken,
 }
 
 impl ConnectRequest {
@@ -160,7 +185,7 @@ pub enum ConnectError {
     /// The handler failed with this HTTP status, which the client gets if it is 300 or above.
     #[error("the application's connect handler failed or returned an invalid response")]
     FailedWithStatus(u16),
-    /// The limit on events in flight has been reached.
+    /// The limit on events in flight, or on waiting clients, has been reached.
     #[error("the application is busy")]
     Busy,
 }

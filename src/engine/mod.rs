@@ -18,6 +18,7 @@
 //! * `subscriptions.rs` runs pulls, and answers queries about durable subscriptions.
 //! * `backlog.rs` lists, replays and purges the messages of a subscription.
 //! * `scanner.rs` reads old records for history pages, and the backlogs of subscriptions.
+//! * `connect_queue.rs` lets clients wait for a busy `connect` handler.
 //! * `audit.rs` runs the delivery audit.
 //! * `lag.rs` measures how far the gateway is behind.
 //! * `stats/` collects statistics for operators.
@@ -29,6 +30,7 @@ mod backlog;
 mod clock;
 mod cluster;
 mod compactor;
+mod connect_queue;
 mod erasure;
 mod erasure_requests;
 mod event_handlers;
@@ -52,6 +54,7 @@ pub use audit::{DeliveryAudit, find_losses, read_backlog};
 pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, clock_hint, format_time, issue_time, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
+pub use connect_queue::{ConnectKind, ConnectQueue, ConnectTurn};
 pub use erasure::ErasureError;
 pub use event_handlers::{
     ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers,

@@ -188,6 +188,7 @@ mod tests {
             query: vec![("room".to_owned(), values(&["7"]))],
             headers: vec![("User-Agent".to_owned(), values(&["demo"]))],
             certificate: None,
+            client_left: Default::default(),
             state: None,
             subprotocols: values(&["json.webpubsub.azure.v1"]),
         }

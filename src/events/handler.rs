@@ -9,6 +9,7 @@ use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
 use oncewire_protocol::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
+use tokio_util::sync::CancellationToken;
 
 use super::compression::decompress;
 use super::exchange::{self, ExchangeError, HttpResponse};
@@ -179,13 +180,17 @@ impl Handler {
         Ok((place, memory, Some(connection)))
     }
 
-    /// Sends an event that a client waits for, with the configured retries. A response with an error status
-    /// is returned as `Ok`.
+    /// Sends an event that a client waits for, with the configured retries, until `client_left` is cancelled. A
+    /// response with an error status is returned as `Ok`.
     ///
     /// If there is no usable response, logs and counts the failure. The error is `UnusableResponse` if the
     /// handler responded with 2xx but the body can't be used, and otherwise `Failed`.
-    pub(super) async fn send(&self, event: &Event<'_>) -> Result<HttpResponse, EventError> {
-        self.deliver(event, &self.retry_delays)
+    pub(super) async fn send(
+        &self,
+        event: &Event<'_>,
+        client_left: Option<&CancellationToken>,
+    ) -> Result<HttpResponse, EventError> {
+        self.deliver(event, &self.retry_delays, client_left)
             .await
             .map_err(|failure| {
                 self.report_failure(event.kind.name(), failure.label(), &failure);
@@ -212,7 +217,7 @@ impl Handler {
     /// permanently.
     pub(super) async fn notify(&self, event: &Event<'_>, retry_delays: &[Duration]) -> bool {
         let _connection = self.context.connections.reserve(event.account).await;
-        match self.deliver(event, retry_delays).await {
+        match self.deliver(event, retry_delays, None).await {
             Ok(response) if response.status.is_success() => true,
             Ok(response) => {
                 self.report_failure(event.kind.name(), EventFailure::Status, &response.status);
@@ -253,6 +258,7 @@ impl Handler {
         &self,
         event: &Event<'_>,
         retry_delays: &[Duration],
+        client_left: Option<&CancellationToken>,
     ) -> Result<HttpResponse, ExchangeError> {
         let urls = self.urls.as_ref().ok_or(ExchangeError::BadUrl)?;
         let uri = urls.for_event(event.kind.name());
@@ -275,7 +281,7 @@ impl Handler {
                     metrics.as_parent(),
                 )
             };
-            decompress(send_with_retries(retry_delays, send).await?).await
+            decompress(send_with_retries(retry_delays, client_left, send).await?).await
         };
         let outcome = tokio::time::timeout(self.timeout, delivery).await;
         let outcome = outcome.unwrap_or(Err(ExchangeError::TimedOut(self.timeout)));

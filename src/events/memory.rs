@@ -1,5 +1,6 @@
 //! Process-wide memory budgets for the events that are being sent to event handlers, and for the responses.
-//! Both are derived from the `message_memory_bytes_max` setting.
+//! Clients that wait for a `connect` handler have a third, so that a crowd fails no event of an open session.
+//! All are derived from the `message_memory_bytes_max` setting.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use oncewire_protocol::session::{Account, Charge, Pool};
 
 /// The maximum size of a response body, in bytes. A larger one fails the event.
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The budget for events is `message_memory_bytes_max` divided by this.
+/// The budget for events, and that for waiting clients, is `message_memory_bytes_max` divided by this.
 const EVENT_BUDGET_DIVISOR: u64 = 8;
 /// The minimum budget for events, in bytes.
 const EVENT_BUDGET_BYTES_MIN: u64 = 4 * 1024 * 1024;
@@ -29,10 +30,15 @@ const EVENT_OVERHEAD_BYTES: usize = 4 * 1024;
 /// The number of copies of an event's contents: in the session, in the request, and in the HTTP connection's
 /// write buffer.
 const COPIES_PER_EVENT: usize = 3;
+/// The approximate overhead of a waiting client's event, in bytes. Its connection counts as a socket.
+const WAITER_OVERHEAD_BYTES: usize = 1024;
+/// The number of copies of a waiting client's request: in its connection's buffer, and in the event.
+const COPIES_PER_WAITER: usize = 2;
 
-/// The memory budgets for events and responses, in bytes.
+/// The memory budgets, in bytes.
 pub(super) struct EventMemory {
     events: Arc<Pool>,
+    waiters: Arc<Pool>,
     responses: Arc<Pool>,
 }
 
@@ -42,7 +48,7 @@ pub(super) struct EventMemory {
 pub(super) struct BudgetExhausted;
 
 impl EventMemory {
-    /// Derives both budgets from `message_memory_bytes_max`.
+    /// Derives the budgets from `message_memory_bytes_max`.
     pub(super) fn new(message_memory_bytes_max: u64) -> Self {
         let pool = |divisor: u64, bytes_min: u64| {
             let bytes = (message_memory_bytes_max / divisor).max(bytes_min);
@@ -50,6 +56,7 @@ impl EventMemory {
         };
         Self {
             events: pool(EVENT_BUDGET_DIVISOR, EVENT_BUDGET_BYTES_MIN),
+            waiters: pool(EVENT_BUDGET_DIVISOR, EVENT_BUDGET_BYTES_MIN),
             responses: pool(RESPONSE_BUDGET_DIVISOR, RESPONSE_BUDGET_BYTES_MIN),
         }
     }
@@ -61,6 +68,12 @@ impl EventMemory {
             EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT));
         self.events
             .try_charge(account, total_bytes.min(self.events.capacity()))
+    }
+
+    /// Charges `account` for a waiting client whose event has `bytes` bytes, or returns `None` if the pool refuses that.
+    pub(super) fn try_reserve_waiter(&self, account: Account, bytes: usize) -> Option<Charge> {
+        let total_bytes = WAITER_OVERHEAD_BYTES + bytes * COPIES_PER_WAITER;
+        self.waiters.try_charge(account, total_bytes)
     }
 
     /// Charges `account` for a response of `bytes` bytes that has been read, and so can no longer be refused.

@@ -37,7 +37,7 @@ use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::log::{Disconnected, EventId, PresenceNotification};
-use oncewire_protocol::session::{Account, Charge};
+use oncewire_protocol::session::{Account, Charge, Pool};
 use oncewire_protocol::wire::HubName;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -45,8 +45,8 @@ use tokio::sync::watch;
 use crate::auth::AccessKeys;
 use crate::config::{Config, EventHandler, SystemEvent};
 use crate::engine::{
-    self, ConnectError, ConnectRequest, ConnectResponse, ConnectedEvent, EventError, EventHandlers,
-    HandlerResponse, SpareDescriptors, UserEvent,
+    self, ConnectError, ConnectKind, ConnectRequest, ConnectResponse, ConnectTurn, ConnectedEvent,
+    EventError, EventHandlers, HandlerResponse, SpareDescriptors, UserEvent,
 };
 use crate::http::ClientError;
 use crate::telemetry::{Counters, EventFailure, KeyedLogThrottle};
@@ -58,6 +58,9 @@ use memory::EventMemory;
 use request::{Event, EventKind, SenderContext};
 use retry::is_retryable;
 use routes::Routes;
+
+/// The log message for clients that must wait for their turn.
+const CLIENTS_WAIT: &str = "clients are waiting for a connect handler";
 
 /// An error in setting up the configured event handlers. Error messages never contain secrets.
 #[derive(Debug, thiserror::Error)]
@@ -143,6 +146,7 @@ impl Webhooks {
             ca_file,
             call_throttles: KeyedLogThrottle::new(handler::CALL_FAILED),
             validation_throttles: KeyedLogThrottle::new(validation::VALIDATION_FAILED),
+            waiting_throttles: KeyedLogThrottle::new(CLIENTS_WAIT),
         });
         let routes = Routes::build(config, &context, &Routes::default())?;
         Ok(Self(Arc::new(WebhooksState {
@@ -204,8 +208,7 @@ impl Webhooks {
 
     /// Returns true if one of the hub's handlers accepts this system event. Sets up none.
     fn has_system_handler(&self, hub: &HubName, event: SystemEvent) -> bool {
-        let accepts = |handler: &EventHandler| handler.system_events.contains(&event);
-        self.routes().find(hub, accepts).is_some()
+        self.routes().find_system(hub, event).is_some()
     }
 
     /// Returns the hub's first handler that accepts this system event.
@@ -253,6 +256,42 @@ impl EventHandlers for Webhooks {
 
     fn has_disconnected_handler(&self, hub: &HubName) -> bool {
         self.has_system_handler(hub, SystemEvent::Disconnected)
+    }
+
+    fn connect_turn(
+        &self,
+        request: &ConnectRequest,
+        kind: ConnectKind,
+    ) -> Result<Option<ConnectTurn>, ConnectError> {
+        let hub = &request.hub;
+        let routes = self.routes();
+        let Some(route) = routes.find_system(hub, SystemEvent::Connect) else {
+            return Ok(None);
+        };
+        let mut turn = route.connects.join(request.account, kind);
+        if !turn.must_wait() {
+            return Ok(Some(turn));
+        }
+        let context = &self.0.context;
+        let handler = route.settings.url_template.to_string();
+        if context
+            .waiting_throttles
+            .should_log(&handler, Instant::now())
+        {
+            tracing::warn!(%hub, %handler, "{CLIENTS_WAIT}: they come faster than it answers");
+        }
+        let Some(memory) = context
+            .memory
+            .try_reserve_waiter(request.account, request.size_bytes())
+        else {
+            let handler = self.0.active.lock().get_or_create(hub, route);
+            let failure =
+                "the memory budget for waiting clients is exhausted: the event is not sent";
+            handler.report_failure(SystemEvent::Connect.name(), EventFailure::Busy, &failure);
+            return Err(ConnectError::Busy);
+        };
+        turn.hold_while_waiting(memory);
+        Ok(Some(turn))
     }
 
     fn connect(
@@ -325,6 +364,12 @@ impl EventHandlers for Webhooks {
         Some(self.0.context.memory.charge_response(account, bytes))
     }
 
+    fn unopened_disconnects(&self, hub: &HubName) -> Option<Arc<Pool>> {
+        let routes = self.routes();
+        let route = routes.find_system(hub, SystemEvent::Disconnected)?;
+        Some(Arc::clone(&route.unopened_disconnects))
+    }
+
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool> {
         let webhooks = self.clone();
         let hub = hub.clone();
@@ -395,7 +440,7 @@ async fn send_connect(
             .map_err(|error| report(EventFailure::InvalidRequest, &error))?,
     };
     let response = handler
-        .send(&event)
+        .send(&event, Some(&request.client_left))
         .await
         .map_err(|_| ConnectError::Failed)?;
     let status = response.status;
@@ -443,7 +488,7 @@ async fn send_user_event(
     let body = (request::content_type(payload.kind), payload.bytes.clone());
     let mut event = Event::for_session(EventKind::User(name), hub, subject, (*id, *time), body);
     event.metadata = Some(metadata);
-    let outcome = handler.send(&event).await.and_then(|response| {
+    let outcome = handler.send(&event, None).await.and_then(|response| {
         if !response.status.is_success() {
             handler.report_failure(name.as_str(), EventFailure::Status, &response.status);
             return Err(EventError::Failed);

@@ -104,6 +104,8 @@ pub(super) struct SenderContext {
     pub call_throttles: KeyedLogThrottle<String>,
     /// Like `call_throttles`, for failed validations.
     pub validation_throttles: KeyedLogThrottle<String>,
+    /// Limit the warnings about clients that wait for a `connect` handler, by configured handler.
+    pub waiting_throttles: KeyedLogThrottle<String>,
 }
 
 /// The named header has an invalid value. A retry can't succeed.
@@ -301,6 +303,7 @@ mod tests {
             ca_file: None,
             call_throttles: KeyedLogThrottle::new("calls"),
             validation_throttles: KeyedLogThrottle::new("validations"),
+            waiting_throttles: KeyedLogThrottle::new("waits"),
         }
     }
 

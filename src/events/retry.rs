@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use super::exchange::{ExchangeError, HttpResponse};
 
@@ -12,18 +14,30 @@ pub(super) fn is_retryable(status: StatusCode) -> bool {
 }
 
 /// Calls `send` to send a request. While that fails with a network error or a retryable status, waits for the
-/// next of `delays` and retries, until the delays are used up. Returns the last result.
+/// next of `delays` and retries, until the delays are used up or `client_left` is cancelled. Returns the last result.
 pub(super) async fn send_with_retries<F: Future<Output = Result<HttpResponse, ExchangeError>>>(
     delays: &[Duration],
+    client_left: Option<&CancellationToken>,
     mut send: impl FnMut() -> F,
 ) -> Result<HttpResponse, ExchangeError> {
     for delay in delays {
-        match send().await {
+        let outcome = send().await;
+        match &outcome {
             Ok(response) if is_retryable(response.status) => {}
             Err(ExchangeError::Network(_)) => {}
-            outcome => return outcome,
+            _ => return outcome,
         }
-        tokio::time::sleep(*delay).await;
+        let Some(client_left) = client_left else {
+            sleep(*delay).await;
+            continue;
+        };
+        if client_left
+            .run_until_cancelled(sleep(*delay))
+            .await
+            .is_none()
+        {
+            return outcome;
+        }
     }
     send().await
 }
@@ -51,7 +65,7 @@ mod tests {
         let start = Instant::now();
         let mut attempt_seconds = Vec::new();
         let mut remaining = results.iter();
-        let result = send_with_retries(delays, || {
+        let result = send_with_retries(delays, None, || {
             attempt_seconds.push(start.elapsed().as_secs());
             ready(match remaining.next().expect("an attempt too many") {
                 Some(status) => {

@@ -3,21 +3,30 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use oncewire_protocol::session::Pool;
 use oncewire_protocol::wire::HubName;
 
 use super::WebhookConfigError;
 use super::handler::HandlerUrls;
 use super::request::SenderContext;
-use crate::config::{Config, EventHandler};
+use crate::config::{Config, EventHandler, SystemEvent};
+use crate::engine::ConnectQueue;
 use crate::http::{ClientCache, HttpClient};
 
 /// The hub name with which the URLs of the top-level handlers are checked.
 const SAMPLE_HUB: &str = "hub";
+/// The capacity of one handler's pool of `disconnected` events in flight for sessions that never opened. In a crowd, many
+/// clients leave during their `connect` calls. More of these events at once would slow the other calls, and more
+/// clients would leave.
+const UNOPENED_DISCONNECTS_MAX: usize = 4;
 
 /// A configured handler whose settings have been checked. All hubs that inherit it share it.
 pub(super) struct Route {
     pub settings: Arc<EventHandler>,
     pub client: HttpClient,
+    pub connects: Arc<ConnectQueue>,
+    /// Counts the `disconnected` events in flight for sessions that never opened.
+    pub unopened_disconnects: Arc<Pool>,
 }
 
 impl PartialEq for Route {
@@ -37,7 +46,8 @@ pub(super) struct Routes {
 
 impl Routes {
     /// Builds the routes for `config`. A handler whose settings are unchanged keeps its HTTP client from
-    /// `previous`, the table that is being replaced, and so its connections.
+    /// `previous`, the table that is being replaced, and so its connections. One whose URL is unchanged keeps
+    /// its limits, because it still works on the earlier calls.
     pub(super) fn build(
         config: &Config,
         context: &SenderContext,
@@ -72,6 +82,11 @@ impl Routes {
         self.routes_of(hub)
             .iter()
             .find(|route| is_match(&route.settings))
+    }
+
+    /// Returns the hub's first handler that accepts this system event.
+    pub(super) fn find_system(&self, hub: &HubName, event: SystemEvent) -> Option<&Route> {
+        self.find(hub, |handler| handler.system_events.contains(&event))
     }
 
     /// Returns true if no hub has a handler.
@@ -118,8 +133,26 @@ impl ListBuilder<'_> {
                     .get_or_create(urls.is_https(), self.context.ca_file.as_deref())
                     .map_err(|source| WebhookConfigError::Client { key, source })?,
             };
-            let settings = Arc::new(settings.clone());
-            routes.push(Route { settings, client });
+            let has_url = |route: &&Route| route.settings.url_template == settings.url_template;
+            let (connects, unopened_disconnects) = match previous.iter().find(has_url) {
+                Some(route) => (
+                    Arc::clone(&route.connects),
+                    Arc::clone(&route.unopened_disconnects),
+                ),
+                None => {
+                    let waiting = self.context.counters.metrics.connects_waiting.clone();
+                    (
+                        ConnectQueue::new(waiting),
+                        Pool::new(UNOPENED_DISCONNECTS_MAX),
+                    )
+                }
+            };
+            routes.push(Route {
+                settings: Arc::new(settings.clone()),
+                client,
+                connects,
+                unopened_disconnects,
+            });
         }
         Ok(routes)
     }

@@ -141,7 +141,7 @@ impl ValidationRequest {
                 self.context.memory.response_reservation(self.account),
             )
         };
-        let attempts = send_with_retries(&self.retry_delays, send);
+        let attempts = send_with_retries(&self.retry_delays, None, send);
         let outcome = tokio::time::timeout(VALIDATION_TIMEOUT, attempts).await;
         outcome.unwrap_or(Err(ExchangeError::TimedOut(VALIDATION_TIMEOUT)))
     }

@@ -159,6 +159,8 @@ metrics! {
     storage_damage: Counter = Counter::default() => "storage_damage",
     /// Refused reloads that are not fixed yet: 1 each for the configuration, the TLS certificate and the client CA.
     reload_refused: Gauge = Gauge::default() => "reload_refused",
+    /// New sessions and renewals that wait for their turn to call a connect handler.
+    connects_waiting: Gauge = Gauge::default() => "connects_waiting",
     /// Duration of each event handler call, including retries.
     handler_seconds: Family<HandlerLabels, Histogram> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
     /// Completed REST API requests.

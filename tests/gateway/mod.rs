@@ -14,6 +14,7 @@ mod close_codes;
 mod compression;
 mod conversions;
 mod crashes;
+mod crowds;
 mod damage;
 mod delivery;
 mod demo;

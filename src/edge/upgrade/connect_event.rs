@@ -69,6 +69,7 @@ pub(super) fn build_connect_event(
             .get()
             .map(|ClientCertificate(der)| der.to_vec()),
         state: None,
+        client_left: Default::default(),
         query: parameters(query),
         headers: headers(request),
         subprotocols: offered_names(&offered_subprotocols(&request.headers))

@@ -10,6 +10,7 @@
 
 mod connect_event;
 mod event_source;
+mod handler_call;
 mod new_session;
 mod renewal;
 mod request;

@@ -3,8 +3,8 @@
 //! ```text
 //! reserve a socket slot, check the hub --(connect handler)--> initial session state --> open in the hub
 //! ```
-//! A client that waits for the handler does not block others. The handler has its own concurrency limit and
-//! timeout, which replace the listener's limit and timeout for unfinished upgrades during the wait.
+//! A client that waits for the handler, or for its turn to call it, does not block others. The handler has its own
+//! limits and timeout, which replace the listener's limit and timeout for unfinished upgrades during the wait.
 //!
 //! The hub may delay a session whose groups exceed the rate for changes of membership. While it waits, the client
 //! counts only against the socket limit, and can be evicted like a socket.
@@ -25,24 +25,20 @@ use oncewire_protocol::log::{
 use oncewire_protocol::session::{Account, Permissions};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::AttachedClient;
 use super::connect_event::{accepted_roles, build_connect_event, select_subprotocol};
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
+use super::{AttachedClient, handler_call};
 use crate::auth::TokenError;
 use crate::edge::admission::SocketSlot;
 use crate::edge::refusal::UpgradeError;
 use crate::edge::shared::Shared;
 use crate::engine::{
-    self, AttachedSocket, ConnectError, ConnectResponse, HubHandle, KeyedPermit, NewSession,
+    self, AttachedSocket, ConnectError, ConnectKind, ConnectResponse, HubHandle, KeyedPermit,
+    NewSession,
 };
 
-/// The time to keep waiting for the `connect` handler after the client has disconnected, so that a handler
-/// that still accepts the client can be sent `disconnected`. The call counts against the handler's
-/// concurrency limit meanwhile.
-const ABANDONED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which the `disconnected` event of a session that never opened is retried. The event is not
 /// persisted, because the log has no record of the session.
 const DISCONNECT_EVENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -150,29 +146,17 @@ impl PendingSession {
         let shared = Arc::clone(&self.shared);
         let id = self.connection_id.clone();
         let event = build_connect_event(request, &self.params, id, self.owner);
-        let call = shared.edge.engine.event_handlers().connect(event);
         let offer = offered_subprotocols(&request.headers);
-        let shutdown_token = shared.shutdown_token.clone();
         let evicted = self.slot.evicted();
-        // When the client is evicted, or disconnects and the server drops this function's future, `_cancel_on_drop`
-        // cancels `client_disconnected`.
-        let client_disconnected = CancellationToken::new();
-        let _cancel_on_drop = client_disconnected.clone().drop_guard();
-        // Use a separate task: if the client disconnects and the handler still accepts it, the handler must
-        // get a `disconnected` event.
-        let handler_task = shared.tasks.spawn(async move {
-            let abandoned = async {
-                client_disconnected.cancelled().await;
-                tokio::time::sleep(ABANDONED_CONNECT_TIMEOUT).await;
-            };
-            tokio::select! {
-                response = call => self.apply_handler_response(response?, &offer),
-                () = shutdown_token.cancelled() => Err(UpgradeError::Unavailable),
-                () = abandoned => Err(UpgradeError::Handler(ConnectError::Failed)),
-            }
-        });
+        let asking = async {
+            let kind = ConnectKind::NewSession;
+            let turn = handler_call::take_turn(&shared, request, &event, kind).await?;
+            // If the client disconnects and the handler still accepts it, the handler must get a `disconnected` event.
+            let apply = move |response| self.apply_handler_response(response, &offer);
+            handler_call::call(&shared, event, turn, apply).await
+        };
         tokio::select! {
-            result = handler_task => result.unwrap_or(Err(UpgradeError::Handler(ConnectError::Failed))),
+            result = asking => result,
             () = evicted => Err(UpgradeError::SocketLimit),
         }
     }
@@ -449,7 +433,7 @@ async fn open_in_hub(
 }
 
 /// A guard for a session that a handler has accepted. Dropping it without `disarm` sends the handler a
-/// `disconnected` event, unless too many are in flight or the gateway is stopping.
+/// `disconnected` event, unless too many are pending or the gateway is stopping.
 struct DisconnectGuard(Option<(Arc<Shared>, HubName, EventSubject)>);
 
 impl DisconnectGuard {
@@ -469,7 +453,8 @@ impl Drop for DisconnectGuard {
             return;
         };
         let account = engine::account_of(&hub, &subject);
-        let Some(charge) = shared.disconnect_events.try_charge(account, 1) else {
+        let kibibytes = 1 + subject.size_bytes() / 1024;
+        let Some(charge) = shared.disconnect_events.try_charge(account, kibibytes) else {
             return shared.refusals.report_dropped_disconnect_event(&hub);
         };
         if shared.shutdown_token.is_cancelled() {
@@ -484,16 +469,21 @@ impl Drop for DisconnectGuard {
         };
         let handlers = Arc::clone(shared.edge.engine.event_handlers());
         let send_event = async move {
-            while !handlers.disconnected(&hub, disconnected.clone()).await {
-                tokio::time::sleep(DISCONNECT_EVENT_RETRY_DELAY).await;
-            }
+            let _place = match handlers.unopened_disconnects(&hub) {
+                Some(pool) => Some(pool.acquire(account, 1).await),
+                None => None,
+            };
+            let attempts = async {
+                while !handlers.disconnected(&hub, disconnected.clone()).await {
+                    tokio::time::sleep(DISCONNECT_EVENT_RETRY_DELAY).await;
+                }
+            };
+            timeout(DISCONNECT_EVENT_TIMEOUT, attempts).await
         };
         let shutdown_token = shared.shutdown_token.clone();
         shared.tasks.spawn(async move {
             // Best effort: after the timeout or at shutdown, the event is dropped.
-            let _ = shutdown_token
-                .run_until_cancelled(timeout(DISCONNECT_EVENT_TIMEOUT, send_event))
-                .await;
+            let _ = shutdown_token.run_until_cancelled(send_event).await;
             drop(charge);
         });
     }

@@ -1,6 +1,8 @@
 //! Checks the access token that a resume names. A new one passes the checks of a new session, including the `connect`
 //! handler's, because the roles that the handler gives would otherwise be bypassed.
 
+use std::sync::Arc;
+
 use axum::http::{StatusCode, request};
 use oncewire_protocol::hub::{NewToken, OpenError, TokenRefusal};
 use oncewire_protocol::log::{
@@ -8,13 +10,16 @@ use oncewire_protocol::log::{
 };
 use oncewire_protocol::wire::{Close, ConnectionId, UserId};
 
-use super::Handshake;
 use super::connect_event::{accepted_roles, build_renewal_event};
 use super::request::{NewSessionParams, ResumeParams, verify};
 use super::resume_failure::Failure;
+use super::{Handshake, handler_call};
 use crate::auth::TokenError;
 use crate::edge::refusal::UpgradeError;
-use crate::engine::{self, Action, ConnectError, ConnectRequest, ConnectResponse, HubHandle};
+use crate::engine::{
+    self, Action, ConnectError, ConnectKind, ConnectRequest, ConnectResponse, ConnectTurn,
+    HubHandle,
+};
 use crate::telemetry::RecoveryRefusal;
 
 /// The maximum number of `connect` events for one renewal. The last response is accepted even if the state has changed
@@ -67,7 +72,7 @@ pub(super) async fn check(
         .shared
         .account_of(hub.name(), user_id.as_ref(), peer);
     let event = build_renewal_event(head, &params, id.clone(), account, text);
-    let (response, state_renewals) = ask_handler(handshake, hub, event).await?;
+    let (response, state_renewals) = ask_handler(handshake, head, hub, event).await?;
     if response.user_id != user_id {
         return Err(Failure::Token(Close::TOKEN_OF_OTHER_USER));
     }
@@ -86,19 +91,25 @@ pub(super) async fn check(
 /// events that have changed it meanwhile, so the handler is then asked again. Also returns [`NewToken::state_renewals`].
 async fn ask_handler(
     handshake: &mut Handshake,
+    head: &request::Parts,
     hub: &HubHandle,
     mut event: ConnectRequest,
 ) -> Result<(ConnectResponse, Option<u32>), Failure> {
-    let handlers = handshake.shared.edge.engine.event_handlers();
+    let shared = Arc::clone(&handshake.shared);
+    let handlers = shared.edge.engine.event_handlers();
     if !handlers.has_connect_handler(&event.hub) {
         return Ok((event.into(), None));
     }
-    let mut shown = current_state(handshake, hub, &event.connection_id).await?;
     let mut calls = 0;
     loop {
+        let turn = handler_call::take_turn(&shared, head, &event, ConnectKind::Renewal);
+        let turn = handshake.without_limits(turn).await;
+        let turn = turn.map_err(|_| UpgradeError::Unavailable)?;
+        // A revocation during the wait clears the state, which the handler must then not get (R16).
+        let shown = current_state(handshake, hub, &event.connection_id).await?;
         let (state, state_renewals) = shown.clone().unzip();
         event.state = state;
-        let response = call_handler(handshake, hub, event.clone()).await?;
+        let response = call_handler(handshake, hub, event.clone(), turn).await?;
         calls += 1;
         if response.state.is_none() || calls == CONNECT_CALLS_MAX {
             return Ok((response, state_renewals));
@@ -107,7 +118,6 @@ async fn ask_handler(
         if current == shown {
             return Ok((response, state_renewals));
         }
-        shown = current;
     }
 }
 
@@ -128,22 +138,24 @@ async fn call_handler(
     handshake: &mut Handshake,
     hub: &HubHandle,
     event: ConnectRequest,
+    turn: Option<ConnectTurn>,
 ) -> Result<ConnectResponse, Failure> {
     let id = event.connection_id.clone();
     let shown_state = event.state.clone();
-    let call = handshake.shared.edge.engine.event_handlers().connect(event);
-    let shutdown_token = handshake.shared.shutdown_token.clone();
-    let call = shutdown_token.run_until_cancelled(call);
+    let shared = Arc::clone(&handshake.shared);
+    let call = handler_call::call(&shared, event, turn, Ok);
     match handshake.without_limits(call).await {
-        Some(Ok(mut response)) => {
+        Ok(mut response) => {
             // Storing a state that the handler has only repeated would undo the user events since the call.
             if response.state == shown_state {
                 response.state = None;
             }
             Ok(response)
         }
-        Some(Err(error)) if is_refusal(error) => Err(end_session(handshake, hub, &id).await),
-        Some(Err(_)) | None => Err(UpgradeError::Unavailable.into()),
+        Err(UpgradeError::Handler(error)) if is_refusal(error) => {
+            Err(end_session(handshake, hub, &id).await)
+        }
+        Err(_) => Err(UpgradeError::Unavailable.into()),
     }
 }
 

@@ -7,7 +7,9 @@ use tokio::sync::Semaphore;
 
 use super::super::memory::RESPONSE_BYTES_MAX;
 use super::*;
-use crate::engine::{ConnectError, ConnectedEvent, EventError, EventHandlers, HandlerResponse};
+use crate::engine::{
+    ConnectError, ConnectKind, ConnectedEvent, EventError, EventHandlers, HandlerResponse,
+};
 
 #[tokio::test]
 async fn the_response_size_limit_applies_with_and_without_content_length() {
@@ -162,6 +164,55 @@ async fn the_connect_events_of_one_user_lock_out_no_other() {
         ..connect_request("d")
     };
     handlers.connect(bystander).await.unwrap();
+}
+
+#[tokio::test]
+async fn waiting_clients_have_a_memory_budget_of_their_own() {
+    let application = FakeApplication::start(|_| status(204)).await;
+    let settings = handler_config(application.address, "");
+    let handlers = webhooks(&format!(
+        "message_memory_bytes_max = {}\n{settings}",
+        64 << 20
+    ));
+    let mut request = connect_request("c");
+    request.headers = vec![("cookie".to_owned(), vec!["x".repeat(63 << 10)])];
+    let join = |request: &ConnectRequest| handlers.connect_turn(request, ConnectKind::NewSession);
+    let flood: Vec<_> = std::iter::from_fn(|| join(&request).unwrap_or(None)).collect();
+    assert_eq!(flood.iter().filter(|turn| turn.must_wait()).count(), 64);
+    let large = user_event("c", &"x".repeat(64 << 10));
+    handlers.user_event(&hub(), large).await.unwrap();
+    request.account = account("bob");
+    assert!(join(&request).is_ok());
+}
+
+#[tokio::test]
+async fn a_handler_keeps_its_limit_on_connect_calls_until_its_url_changes() {
+    let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
+    let handlers = webhooks(&handler_config(address(1), ""));
+    let join = || {
+        let turn = handlers.connect_turn(&connect_request("c"), ConnectKind::NewSession);
+        turn.unwrap().unwrap()
+    };
+    let _calls: Vec<_> = (0..128).map(|_| join()).collect();
+    for (port, must_wait) in [(1, true), (2, false)] {
+        let changed = config(&handler_config(address(port), "timeout_seconds = 7"));
+        assert!(handlers.reload(&changed).unwrap());
+        assert_eq!(join().must_wait(), must_wait);
+    }
+}
+
+#[tokio::test]
+async fn the_connect_event_of_a_client_that_has_left_is_not_retried() {
+    let request = connect_request("c");
+    let client_left = request.client_left.clone();
+    let application = FakeApplication::start(move |_| {
+        client_left.cancel();
+        status(503)
+    })
+    .await;
+    let outcome = application.handlers("").connect(request).await;
+    assert_eq!(outcome, Err(ConnectError::FailedWithStatus(503)));
+    assert_eq!(application.events().len(), 1);
 }
 
 #[tokio::test]

@@ -216,6 +216,7 @@ fn connect_request(id: &str) -> ConnectRequest {
     ConnectRequest {
         account: account("ann"),
         certificate: None,
+        client_left: Default::default(),
         state: None,
         hub: hub(),
         connection_id: ConnectionId::new(id),

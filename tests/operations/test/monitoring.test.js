@@ -200,6 +200,24 @@ const TROUBLES = {
     return [gateway, { Isolated() {}, Lagging() {} }];
   },
 
+  async silentHandler(t) {
+    const server = http.createServer(() => {});
+    await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
+    defer(t, () => server.close().closeAllConnections());
+    const gateway = await startGateway(
+      t,
+      `store = "memory"\n[[event_handlers]]\nurl_template = "http://127.0.0.1:${server.address().port}/"
+      system_events = ["connect"]\nabuse_protection = false\ntimeout_seconds = 600`,
+    );
+    const { search } = new URL(await gateway.url(["g"]));
+    const url = `${gateway.endpoint}/client/hubs/chat/groups/g/events${search}`;
+    // One more than the handler gets at once.
+    for (let count = 0; count < 129; count++) {
+      http.get(url, { agent: false }).on("error", () => {});
+    }
+    return [gateway, { ConnectsWaiting() {} }];
+  },
+
   async badClientsAndHandler(t) {
     const gateway = await startGateway(
       t,

@@ -523,7 +523,7 @@ async fn the_handler_gets_disconnected_for_an_accepted_client_that_already_left(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
+async fn the_call_of_a_client_that_left_goes_on_until_it_has_a_result() {
     let (edge, mut events) = edge(Config {
         limits: Limits {
             sockets_max: Some(1),
@@ -536,7 +536,7 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
     let pending_session = pending_session(&shared).await;
     let request = request();
     let handler_call = pending_session.call_connect_handler(&request);
-    let (_, mut reply) = tokio::select! {
+    let (_, reply) = tokio::select! {
         call = events.next_call() => call,
         _ = handler_call => unreachable!("nobody has answered"),
     };
@@ -545,7 +545,8 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
         shared.sockets.reserve(owner).is_none(),
         "the handler may still answer"
     );
-    reply.closed().await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    reply.send(Err(ConnectError::Failed)).unwrap();
     shared.tasks.close();
     shared.tasks.wait().await;
     assert!(shared.sockets.reserve(owner).is_some());

@@ -1,0 +1,179 @@
+//! The crowds run on the paused clock, against a model of a handler.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use futures_util::FutureExt;
+use oncewire_protocol::session::Principal;
+use oncewire_protocol::wire::{HubName, UserId};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::*;
+
+fn account(hub: &str, user: &str) -> Account {
+    let principal = Principal::user(&UserId::new(user));
+    Account::new(&HubName::new(hub).unwrap(), principal)
+}
+
+/// A handler that works on its calls in their order, also on those that have timed out.
+struct Handler {
+    queue: Arc<ConnectQueue>,
+    workers: Semaphore,
+    call_time: Duration,
+    timeout: Duration,
+    calls: AtomicU32,
+}
+
+impl Handler {
+    /// Makes one attempt to get in, and returns whether it succeeded. Dropping the future is the client's leaving.
+    async fn attempt(self: &Arc<Self>, account: Account) -> bool {
+        let mut turn = self.queue.join(account, ConnectKind::NewSession);
+        turn.wait().await;
+        let (answer, answered) = oneshot::channel();
+        let handler = Arc::clone(self);
+        let work = tokio::spawn(async move {
+            handler.calls.fetch_add(1, Ordering::Relaxed);
+            let _worker = handler.workers.acquire().await;
+            sleep(handler.call_time).await;
+        });
+        let work = timeout(self.timeout, work);
+        tokio::spawn(async move {
+            let is_answered = work.await.is_ok();
+            turn.finish(is_answered, answer.is_closed());
+            let _ = answer.send(is_answered);
+        });
+        answered.await.unwrap()
+    }
+}
+
+/// Lets all clients in, which return at once after a failure. Returns the calls and the simulated seconds.
+async fn crowd(
+    clients: u32,
+    workers: usize,
+    call_ms: u64,
+    (patience_seconds, timeout_seconds): (u64, u64),
+) -> (u32, u64) {
+    let handler = Arc::new(Handler {
+        queue: ConnectQueue::new(Gauge::default()),
+        workers: Semaphore::new(workers),
+        call_time: Duration::from_millis(call_ms),
+        timeout: Duration::from_secs(timeout_seconds),
+        calls: AtomicU32::new(0),
+    });
+    let patience = Duration::from_secs(patience_seconds);
+    let started_at = Instant::now();
+    let mut crowd = JoinSet::new();
+    for number in 0..clients {
+        let handler = Arc::clone(&handler);
+        let account = account("chat", &number.to_string());
+        crowd.spawn(async move {
+            while timeout(patience, handler.attempt(account)).await != Ok(true) {}
+        });
+    }
+    let all_in = timeout(Duration::from_secs(2000), crowd.join_all()).await;
+    all_in.expect("the crowd never gets in");
+    assert_eq!(handler.queue.waiting.get(), 0);
+    let calls = handler.calls.load(Ordering::Relaxed);
+    (calls, started_at.elapsed().as_secs())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_gets_in_with_few_calls_in_vain() {
+    for (patience_seconds, calls_max) in [(30, 2400), (10, 2800)] {
+        let (calls, seconds) = crowd(1600, 4, 200, (patience_seconds, 100)).await;
+        assert!(calls <= calls_max, "{patience_seconds}: {calls}");
+        // The handler is never idle.
+        assert!(seconds <= u64::from(calls / 20 + 1), "{calls} {seconds}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_gets_in_even_if_128_calls_outlast_its_patience_or_the_timeout() {
+    for (workers, call_ms, limits) in [
+        (4, 1000, (30, 100)),
+        (1, 200, (10, 100)),
+        (1, 1000, (30, 100)),
+        (4, 200, (30, 3)),
+    ] {
+        let (calls, _) = crowd(400, workers, call_ms, limits).await;
+        assert!(calls <= 2 * 400 + 128, "{workers} {call_ms}: {calls}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_with_enough_workers_keeps_a_high_limit() {
+    assert_eq!(crowd(1280, CALLS_MAX, 200, (30, 100)).await, (1280, 2));
+    // An attempt has time for four rounds of calls, and the fifth is in vain.
+    let (calls, seconds) = crowd(1024, CALLS_MAX, 7000, (30, 100)).await;
+    assert!(calls <= 10 * 128 && seconds <= 13 * 7, "{calls} {seconds}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_overload_lowers_the_limit_and_an_idle_queue_forgets_it() {
+    let queue = ConnectQueue::new(Gauge::default());
+    let join = || queue.join(account("chat", "ann"), ConnectKind::NewSession);
+    let held = join();
+    let call = async |milliseconds, is_answered, has_client_left| {
+        let turn = join();
+        sleep(Duration::from_millis(milliseconds)).await;
+        turn.finish(is_answered, has_client_left);
+    };
+    call(1, true, false).await;
+    call(50, true, false).await;
+    call(9000, false, true).await;
+    assert_eq!(queue.calls.capacity(), CALLS_MAX);
+    for _ in 0..CALLS_MAX {
+        call(9000, true, true).await;
+    }
+    assert_eq!(queue.calls.capacity(), CALLS_MIN);
+    drop(held);
+    assert_eq!(queue.calls.capacity(), CALLS_MAX);
+    assert!(queue.state.lock().ranking.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_has_never_been_fast_gets_half_of_the_calls() {
+    let queue = ConnectQueue::new(Gauge::default());
+    let join = |_| queue.join(account("chat", "ann"), ConnectKind::NewSession);
+    let mut calls: Vec<_> = (0..CALLS_MAX).map(join).collect();
+    sleep(Duration::from_secs(20)).await;
+    for turn in calls.drain(1..) {
+        turn.finish(true, true);
+    }
+    assert_eq!(queue.calls.capacity(), CALLS_MAX / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_renewals_takes_only_half_of_the_turns() {
+    let queue = ConnectQueue::new(Gauge::default());
+    let renew = |_| queue.join(account("chat", "eve"), ConnectKind::Renewal);
+    let mut flood: Vec<_> = (0..3 * CALLS_MAX).map(renew).collect();
+    let mut others = Vec::new();
+    for number in 0..CALLS_MAX {
+        let account = account("chat", &number.to_string());
+        others.push(queue.join(account, ConnectKind::NewSession));
+    }
+    flood.drain(..CALLS_MAX);
+    let mut served = 0;
+    for turn in &mut others {
+        served += usize::from(turn.wait().now_or_never().is_some());
+    }
+    assert_eq!(served, CALLS_MAX / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_hanging_calls_of_one_user_or_hub_keep_out_no_other() {
+    let one_user: fn(usize) -> Account = |_| account("chat", "eve");
+    let one_hub: fn(usize) -> Account = |number| account("broken", &number.to_string());
+    for flooder in [one_user, one_hub] {
+        let queue = ConnectQueue::new(Gauge::default());
+        let join = |account| queue.join(account, ConnectKind::NewSession);
+        let _hanging: Vec<_> = (0..CALLS_MAX).map(flooder).map(join).collect();
+        let mut bystander = join(account("chat", "ann"));
+        assert!(bystander.must_wait());
+        timeout(2 * STALL, bystander.wait()).await.unwrap();
+        let mut next = join(flooder(CALLS_MAX));
+        assert!(timeout(10 * STALL, next.wait()).await.is_err());
+    }
+}
