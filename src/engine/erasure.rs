@@ -242,7 +242,7 @@ async fn has_erasable_bytes(log: &dyn Log) -> Result<bool, StoreError> {
     }
     let end = log.fetch_end().await?;
     let mut next = log.bounds().await?.first;
-    let mut runs = log.scan(next);
+    let mut runs = log.scan(next, Offset(end.0.saturating_sub(1)));
     while next < end
         && let Some(run) = runs.next().await
     {

@@ -78,9 +78,10 @@ async fn scan_past_holes(
     mut from: Offset,
     reader: &mut PageReader,
 ) -> Result<(), ScanError> {
+    let last = reader.scan_last();
     loop {
         let read = |offset, record: &Record| reader.read(offset, record);
-        let outcome = permit.scan(&hub.0.log, from, read).await;
+        let outcome = permit.scan(&hub.0.log, from, last, read).await;
         let Err(ScanError::Hole(offsets)) = outcome else {
             return outcome;
         };

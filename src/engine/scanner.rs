@@ -117,10 +117,9 @@ impl Scanner {
         while let Some(source) = read.next_source() {
             let outcome = match source {
                 Source::Page(id) => self.read_page(log, id, read).await,
-                Source::Log(from) => {
-                    permit
-                        .scan(log, from, |offset, record| read.on_record(offset, record))
-                        .await
+                Source::Log { from, last } => {
+                    let on_record = |offset, record: &Record| read.on_record(offset, record);
+                    permit.scan(log, from, last, on_record).await
                 }
             };
             match outcome {
@@ -176,15 +175,16 @@ impl Scanner {
 }
 
 impl ScanPermit {
-    /// Passes the records from offset `from` on to `read`, until `read` returns false. The scan does not stop
-    /// by itself at the end of the log: it fails with `NoResponse` if no more records arrive.
+    /// Passes the records from offset `from` on to `read`, until `read` returns false or has had one at or after
+    /// `last`. The scan does not stop by itself at the end of the log: it fails with `NoResponse` if no more records arrive.
     pub(super) async fn scan(
         &self,
         log: &dyn LogReader,
         from: Offset,
+        last: Offset,
         mut read: impl FnMut(Offset, &Record) -> bool,
     ) -> Result<(), ScanError> {
-        let mut tail = log.old_records(from);
+        let mut tail = log.old_records(from, last);
         while let Ok(Some(records)) = timeout(READ_TIMEOUT, tail.next()).await {
             let records = records.map_err(|error| match error.cause {
                 StoreErrorCause::Trimmed { first } => ScanError::Trimmed {
@@ -194,7 +194,7 @@ impl ScanPermit {
                 _ => ScanError::Store(error),
             })?;
             for (offset, record) in &records {
-                if !read(*offset, record) {
+                if !read(*offset, record) || *offset >= last {
                     return Ok(());
                 }
             }

@@ -26,6 +26,7 @@ pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     appended_records_come_back_in_order(&*factory().await).await;
     concurrent_appends_keep_each_callers_order(&*factory().await).await;
     a_tail_waits_for_later_appends(&*factory().await).await;
+    a_scan_ends_with_the_first_record_at_or_after_its_last_offset(&*factory().await).await;
     a_record_is_visible_when_its_append_returns(&*factory().await).await;
     many_tails_see_the_same_order(&*factory().await).await;
     a_trimmed_offset_cannot_be_tailed(&*factory().await).await;
@@ -157,6 +158,23 @@ async fn concurrent_appends_keep_each_callers_order(store: &dyn Store) {
         let writer_times: Vec<_> = read.iter().filter(|time| **time / 1000 == writer).collect();
         assert_eq!(writer_times.len(), 50);
         assert!(writer_times.is_sorted());
+    }
+}
+
+async fn a_scan_ends_with_the_first_record_at_or_after_its_last_offset(store: &dyn Store) {
+    let log = open(store).await;
+    let mut offsets = Vec::new();
+    for first in [0, 3, 6] {
+        offsets.extend(append_and_get_offsets(&*log, records(first..first + 3)).await);
+    }
+    for (from, last) in [(0, 0), (1, 1), (1, 4), (2, 3), (4, 8)] {
+        // If the offsets have a gap before the last record, this one lies in it.
+        let after_previous = offsets[..last].last().map(|offset| Offset(offset.0 + 1));
+        for end in after_previous.into_iter().chain([offsets[last]]) {
+            let run = log.scan(offsets[from], end).try_concat().await.unwrap();
+            let scanned = Vec::from_iter(run.iter().map(|(offset, _)| *offset));
+            assert_eq!(scanned, offsets[from..=last]);
+        }
     }
 }
 

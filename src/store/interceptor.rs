@@ -26,8 +26,8 @@ pub trait Interceptor: Send + Sync + 'static {
     }
 
     /// Called instead of [`Log::scan`] on `log`.
-    fn scan(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
-        log.scan(from)
+    fn scan(&self, log: &Arc<dyn Log>, from: Offset, last: Offset) -> Tail {
+        log.scan(from, last)
     }
 
     /// Called instead of [`Log::trim`] on `log`.
@@ -83,8 +83,8 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.interceptor.tail(&self.log, from)
     }
 
-    fn scan(&self, from: Offset) -> Tail {
-        self.interceptor.scan(&self.log, from)
+    fn scan(&self, from: Offset, last: Offset) -> Tail {
+        self.interceptor.scan(&self.log, from, last)
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {

@@ -49,7 +49,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use oncewire_protocol::hub::{StoragePressure, StoreSpace};
 use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
@@ -181,9 +181,11 @@ pub trait Log: Send + Sync + 'static {
     /// Like [`Log::tail`], for a reader of old records. The records that it has yet to read do not count in
     /// [`LogHealth::lag_records`].
     ///
+    /// The stream ends with the first record at or after `last`, and the store reads little beyond that.
+    ///
     /// Records that are lost or damaged are never skipped: the stream yields `Trimmed`, `Hole` or `Damaged`.
-    fn scan(&self, from: Offset) -> Tail {
-        self.tail(from)
+    fn scan(&self, from: Offset, last: Offset) -> Tail {
+        end_with(self.tail(from), last)
     }
 
     /// Returns the log's first and end offsets, as far as this process knows them.
@@ -346,8 +348,8 @@ pub trait LogReader: Send + Sync {
     fn records(&self, from: Offset) -> Tail;
 
     /// Like `records`, for a reader of old records: see [`Log::scan`].
-    fn old_records(&self, from: Offset) -> Tail {
-        self.records(from)
+    fn old_records(&self, from: Offset, last: Offset) -> Tail {
+        end_with(self.records(from), last)
     }
 
     /// See [`Log::read_page`].
@@ -366,8 +368,8 @@ impl LogReader for Arc<dyn Log> {
         self.tail(from)
     }
 
-    fn old_records(&self, from: Offset) -> Tail {
-        self.scan(from)
+    fn old_records(&self, from: Offset, last: Offset) -> Tail {
+        self.scan(from, last)
     }
 
     fn page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>, StoreError>> {
@@ -381,6 +383,22 @@ impl LogReader for Arc<dyn Log> {
 
 /// A stream of a log's records, in non-empty runs.
 pub type Tail = BoxStream<'static, Result<RecordRun, StoreError>>;
+
+/// Ends `tail` with its first record at or after `last`.
+fn end_with(tail: Tail, last: Offset) -> Tail {
+    let next_run = move |tail: Option<Tail>| async move {
+        let mut tail = tail?;
+        let mut run = tail.next().await?;
+        if let Ok(records) = &mut run
+            && let Some(index) = records.iter().position(|(offset, _)| *offset >= last)
+        {
+            records.truncate(index + 1);
+            return Some((run, None));
+        }
+        Some((run, Some(tail)))
+    };
+    stream::unfold(Some(tail), next_run).boxed()
+}
 
 /// A run of successive records of a log, each with its offset. The offsets may have gaps.
 pub type RecordRun = Vec<(Offset, Arc<Record>)>;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use futures_util::future::ready;
 use futures_util::stream;
-use oncewire_protocol::hub::DegradedSubscription;
+use oncewire_protocol::hub::{CheckpointConfig, DegradedSubscription};
 use oncewire_protocol::log::{
     Audience, DeliveryId, IdempotencyKey, MessageRef, MessageState, PageId, RequestDigest,
     Selection, Sent, Settlement, SubscriptionSettings, SubscriptionStart,
@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use super::restart::{FREQUENT_CHECKPOINTS, TEST_TIMEOUT, store};
 use super::*;
+use crate::store::RecordRun;
 
 #[derive(Default)]
 struct Faults {
@@ -24,6 +25,8 @@ struct Faults {
     /// If true, no page is listed.
     hides_pages: AtomicBool,
     page_reads: AtomicU64,
+    /// The size of the records that scans have got from the store.
+    scanned_bytes: AtomicU64,
 }
 
 struct FaultyReads(Arc<Faults>);
@@ -37,14 +40,21 @@ impl Interceptor for FaultyReads {
         log.append(records)
     }
 
-    fn scan(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
+    fn scan(&self, log: &Arc<dyn Log>, from: Offset, last: Offset) -> Tail {
         let first = self.0.first_offset.load(Ordering::Relaxed);
         let cause = if self.0.is_unreachable.load(Ordering::Relaxed) {
             StoreErrorCause::Injected
         } else if from.0 < first {
             StoreErrorCause::Trimmed { first }
         } else {
-            return log.scan(from);
+            let faults = Arc::clone(&self.0);
+            let count = move |run: &Result<RecordRun, StoreError>| {
+                for (_, record) in run.iter().flatten() {
+                    let bytes = record.encoded_bytes() as u64;
+                    faults.scanned_bytes.fetch_add(bytes, Ordering::Relaxed);
+                }
+            };
+            return log.scan(from, last).inspect(count).boxed();
         };
         let certainty = FailureCertainty::Definite;
         stream::iter([Err(StoreError { certainty, cause })]).boxed()
@@ -113,13 +123,21 @@ struct Queue {
 
 impl Queue {
     async fn start(inner: Arc<dyn Store>, faults: Faults) -> Self {
+        Self::start_with(inner, faults, FREQUENT_CHECKPOINTS).await
+    }
+
+    async fn start_with(
+        inner: Arc<dyn Store>,
+        faults: Faults,
+        checkpoint_config: CheckpointConfig,
+    ) -> Self {
         let faults = Arc::new(faults);
         let store = StoreWithFaults {
             inner,
             faults: Arc::clone(&faults),
         };
         let options = EngineOptions {
-            checkpoint_config: FREQUENT_CHECKPOINTS,
+            checkpoint_config,
             ..EngineOptions::default()
         };
         let engine = Engine::with_options(
@@ -185,12 +203,16 @@ impl Queue {
     }
 
     async fn kill_next(&self) {
+        self.settle_next(Outcome::DeadLetter, None).await;
+    }
+
+    async fn settle_next(&self, outcome: Outcome, delay_seconds: Option<u32>) {
         let message = self.pull().await;
         let settlement = Settlement {
             subscription: queue(),
             delivery: DeliveryId::parse(&message.delivery().unwrap().id).unwrap(),
-            outcome: Outcome::DeadLetter,
-            delay_seconds: None,
+            outcome,
+            delay_seconds,
             reason: None,
         };
         let settle = Action::transact(Vec::new(), vec![settlement]);
@@ -405,4 +427,31 @@ async fn a_backlog_in_memory_may_take_a_quarter_of_the_budget() {
         fixture.engine.prepare_backlog(&fixture.hub).await,
         Ok(quarter)
     );
+}
+
+#[tokio::test]
+async fn a_retry_reads_only_its_own_record_from_the_log() {
+    const RETRIES: u64 = 20;
+    let directory = TempDir::new().unwrap();
+    let stores: [Arc<dyn Store>; 2] = [
+        Arc::new(MemoryStore::default()),
+        Arc::new(store(directory.path()).await),
+    ];
+    let no_checkpoints = CheckpointConfig {
+        log_bytes_min: u64::MAX,
+        ..FREQUENT_CHECKPOINTS
+    };
+    for inner in stores {
+        let fixture = Queue::start_with(inner, Faults::default(), no_checkpoints).await;
+        for _ in 0..300 {
+            fixture.send("jobs", &"x".repeat(1_000)).await;
+        }
+        for _ in 0..RETRIES {
+            fixture.settle_next(Outcome::Abandon, Some(0)).await;
+            fixture.settle_next(Outcome::Complete, None).await;
+        }
+        let bytes = fixture.faults.scanned_bytes.load(Ordering::Relaxed) / RETRIES;
+        assert!((1_000..2_000).contains(&bytes), "{bytes} for each retry");
+        fixture.stop().await;
+    }
 }

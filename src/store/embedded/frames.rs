@@ -230,6 +230,8 @@ pub struct FrameReader {
     pub file: Arc<FrameFile>,
     /// The end of the last valid frame.
     pub cursor: Cursor,
+    /// The position from which no bytes are fetched before they are needed.
+    pub read_ahead_end: Option<u64>,
     len: u64,
     /// The bytes of the file from `buffer_position` on.
     buffer: Bytes,
@@ -242,6 +244,7 @@ impl FrameReader {
             len: file.file.len().with_path(&file.path)?,
             file,
             cursor,
+            read_ahead_end: None,
             buffer: Bytes::new(),
             buffer_position: 0,
         })
@@ -348,8 +351,9 @@ impl FrameReader {
                 return Ok(None);
             }
             let FrameFile { file, path, .. } = &*self.file;
-            let mut buffer =
-                vec![0; length.max(READ_AHEAD_BYTES).min(self.len - position) as usize];
+            let ahead_end = self.read_ahead_end.unwrap_or(self.len).min(self.len);
+            let ahead_bytes = ahead_end.saturating_sub(position).min(READ_AHEAD_BYTES);
+            let mut buffer = vec![0; length.max(ahead_bytes) as usize];
             if let Err(error) = file.read(position, &mut buffer) {
                 // The writer may have given up reserved space meanwhile.
                 let len = file.len().with_path(path)?;

@@ -427,7 +427,7 @@ fn read_segment(
         if record_batch::is_placeholder(&batch) {
             return;
         }
-        match record_batch::decode(&segment.file, &batch, base) {
+        match record_batch::decode(&segment.file, &batch, base..=Offset(u64::MAX)) {
             Ok(records) => {
                 for (offset, record) in records {
                     let record = Box::new(Arc::unwrap_or_clone(record));

@@ -51,13 +51,17 @@ impl LogReader for OfflineLog {
     }
 
     fn records(&self, from: Offset) -> Tail {
+        self.old_records(from, Offset(u64::MAX))
+    }
+
+    fn old_records(&self, from: Offset, last: Offset) -> Tail {
         let log = self.clone();
         let mut next = from;
         let read_page = move || {
-            if next >= log.end {
+            if next >= log.end || next > last.max(from) {
                 return None;
             }
-            let page = log.segments.read(next, log.end);
+            let page = log.segments.read(next, last, log.end);
             next.0 += page.as_ref().map_or(0, Vec::len) as u64;
             Some(page)
         };

@@ -4,6 +4,7 @@
 //!
 //! In a copy of a damaged segment, a frame without a payload is a placeholder for the records that are lost.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -41,16 +42,16 @@ pub fn is_placeholder(frame: &Frame) -> bool {
     frame.payload().is_empty()
 }
 
-/// Decodes the records of a batch from the offset `from` on. `path` is used only in errors. Each record has its
+/// Decodes the records of a batch that are at `offsets`. `path` is used only in errors. Each record has its
 /// own allocation, so retaining one does not retain the whole batch.
-pub fn decode(path: &Path, batch: &Frame, from: Offset) -> Result<RecordRun> {
+pub fn decode(path: &Path, batch: &Frame, offsets: RangeInclusive<Offset>) -> Result<RecordRun> {
     let mut payload = batch.payload();
     let mut run = RecordRun::new();
     for offset in batch.start.number..batch.end().number {
         let Some(bytes) = get_length_prefixed(&mut payload) else {
             return Err(damaged(path, format!("no record at offset {offset}")));
         };
-        if offset >= from.0 {
+        if offsets.contains(&Offset(offset)) {
             let record = Record::decode(bytes).map_err(|error| match error {
                 RecordError::UnknownVersion(version) => {
                     let location = format!("{}, offset {offset}", path.display());

@@ -196,7 +196,7 @@ impl SegmentList {
         while writer.end.number < until.0 {
             may_continue()?;
             let from = Offset(writer.end.number);
-            let batches = match self.read_batches(from, until) {
+            let batches = match self.read_batches(from, until, until) {
                 Ok(batches) => batches,
                 Err(error) => {
                     let hole = error.hole().ok_or(error)?;
@@ -214,21 +214,23 @@ impl SegmentList {
         Ok(())
     }
 
-    /// Reads a non-empty run of the records in `from..end`, starting at `from`.
-    pub fn read(&self, from: Offset, end: Offset) -> Result<RecordRun> {
+    /// Reads a non-empty run of the records in `from..end`, starting at `from`. It does not go on after `last`.
+    pub fn read(&self, from: Offset, last: Offset, end: Offset) -> Result<RecordRun> {
+        let last = last.max(from);
         let (base, _) = self.locate(from)?;
         let path = path(&self.directory, base);
         let mut run = RecordRun::new();
-        for batch in self.read_batches(from, end)? {
-            run.append(&mut record_batch::decode(&path, &batch, from)?);
+        for batch in self.read_batches(from, last, end)? {
+            run.append(&mut record_batch::decode(&path, &batch, from..=last)?);
         }
         run.retain(|(offset, _)| *offset < end);
         Ok(run)
     }
 
-    /// Reads one or more batches of one segment that start before `end`. The first has the record at `from`.
-    fn read_batches(&self, from: Offset, end: Offset) -> Result<Vec<Frame>> {
-        let outcome = self.read_located(from, end);
+    /// Reads one or more batches of one segment that start before `end`, and not after `last`. The first has the record
+    /// at `from`. A hole is reported up to `end`, so that it is the same for all readers.
+    fn read_batches(&self, from: Offset, last: Offset, end: Offset) -> Result<Vec<Frame>> {
+        let outcome = self.read_located(from, last, end);
         if outcome.is_err() {
             // If the segment was trimmed during the read, report the trim instead.
             self.locate(from)?;
@@ -236,7 +238,7 @@ impl SegmentList {
         outcome
     }
 
-    fn read_located(&self, from: Offset, end: Offset) -> Result<Vec<Frame>> {
+    fn read_located(&self, from: Offset, last: Offset, end: Offset) -> Result<Vec<Frame>> {
         let (base, next_base) = self.locate(from)?;
         let end = end.min(next_base);
         let hole_until = |hole_end: Offset| {
@@ -257,10 +259,12 @@ impl SegmentList {
             }
             Err(error) => return Err(error),
         };
+        reader.read_ahead_end = self.position_after(base, last);
+        let last = last.min(Offset(from.0 + READ_RECORDS_MAX - 1));
         let mut batches = Vec::new();
         let mut bytes = 0;
         let mut next = from;
-        while next.0 < end.0.min(from.0 + READ_RECORDS_MAX) && bytes < READ_BYTES_MAX {
+        while next < end && next <= last && bytes < READ_BYTES_MAX {
             let batch = self.next_reported_batch(&mut reader, base, end, next_base)?;
             let hole_end = match &batch {
                 Some(batch) if record_batch::is_placeholder(batch) => Offset(batch.end().number),
@@ -359,6 +363,14 @@ impl SegmentList {
             segment.recovered_id = damage.as_ref().map(|_| file.id);
         }
         Ok((FrameReader::new(file, cursor)?, damage))
+    }
+
+    /// Returns the position of the first indexed batch that starts after `offset`, in the segment at `base`.
+    fn position_after(&self, base: Offset, offset: Offset) -> Option<u64> {
+        let segments = self.segments.lock();
+        let index = &segments.get(&base)?.index;
+        let later = index.get(index.partition_point(|entry| entry.number <= offset.0))?;
+        Some(later.position)
     }
 
     fn add_to_index(&self, base: Offset, start: Cursor) {

@@ -161,8 +161,8 @@ impl Log for NatsLog {
         tail.into_stream()
     }
 
-    fn scan(&self, from: Offset) -> Tail {
-        Reader::new(Arc::clone(&self.fetcher), from).into_stream()
+    fn scan(&self, from: Offset, last: Offset) -> Tail {
+        Reader::new(Arc::clone(&self.fetcher), from).into_scan(last)
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {

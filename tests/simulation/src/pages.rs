@@ -80,7 +80,7 @@ impl World {
                     read.on_page(hub.pages.pages.get(&id).map(|bytes| &bytes[..]));
                     self.coverage.increment(Path::BacklogReadFromPage);
                 }
-                Source::Log(from) => {
+                Source::Log { from, .. } => {
                     let Some(records) = hub.log.durable_from(from) else {
                         read.on_damage();
                         continue;

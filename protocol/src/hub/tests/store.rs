@@ -83,8 +83,8 @@ impl World {
     pub fn read(&self, read: &mut BacklogRead, mut records_max: usize) {
         let mut store = self.store.borrow_mut();
         while let Some(source) = read.next_source() {
-            let mut offset = match source {
-                Source::Log(offset) => offset,
+            let (mut offset, last) = match source {
+                Source::Log { from, last } => (from, last),
                 Source::Page(id) => {
                     store.pages_read += 1;
                     read.on_page(store.pages.get(&id).map(|bytes| &bytes[..]));
@@ -106,9 +106,11 @@ impl World {
                 }
                 records_max -= 1;
                 store.records_read += 1;
-                if !read.on_record(offset, &self.log[offset.0 as usize]) {
+                let record = &self.log[offset.0 as usize];
+                if !read.on_record(offset, record) {
                     break;
                 }
+                assert!(offset < last, "the read goes on after its end");
                 offset.0 += 1;
             }
         }

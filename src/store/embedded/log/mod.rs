@@ -27,7 +27,7 @@ use super::space::Priority;
 use crate::store::error::{Result, definite};
 use crate::store::{
     Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError,
-    StoreErrorCause, Tail,
+    StoreErrorCause, Tail, end_with,
 };
 use appender::{Appender, SegmentLimits};
 use committer::Workers;
@@ -185,7 +185,12 @@ impl Log for EmbeddedLog {
     }
 
     fn tail(&self, from: Offset) -> Tail {
-        EmbeddedTail::new(Arc::clone(&self.appender), from).boxed()
+        EmbeddedTail::new(Arc::clone(&self.appender), from, Offset(u64::MAX)).boxed()
+    }
+
+    fn scan(&self, from: Offset, last: Offset) -> Tail {
+        let tail = EmbeddedTail::new(Arc::clone(&self.appender), from, last);
+        end_with(tail.boxed(), last)
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {

@@ -19,16 +19,19 @@ pub struct EmbeddedTail {
     log: Arc<Appender>,
     /// Identifies this tail to the buffer, which tracks the offset that the tail reads next.
     id: TailId,
+    /// No read from disk goes further than to this offset.
+    last: Offset,
     /// The disk read in flight.
     disk_read: Option<BoxFuture<'static, Result<RecordRun>>>,
 }
 
 impl EmbeddedTail {
-    pub fn new(log: Arc<Appender>, from: Offset) -> Self {
+    pub fn new(log: Arc<Appender>, from: Offset, last: Offset) -> Self {
         let id = log.with_tail_buffer(|buffer| buffer.add_tail(from));
         Self {
             log,
             id,
+            last,
             disk_read: None,
         }
     }
@@ -65,7 +68,8 @@ impl Stream for EmbeddedTail {
                 TailPoll::Pending => return Poll::Pending,
                 TailPoll::OnDisk(from, end) => {
                     let segments = Arc::clone(&self.log.files.segments);
-                    let read = move || segments.read(from, end);
+                    let last = self.last;
+                    let read = move || segments.read(from, last, end);
                     self.disk_read = Some(self.log.queues.run_blocking(read));
                 }
             }

@@ -48,7 +48,7 @@ async fn intact_numbers(log: &dyn Log) -> Vec<u64> {
     let Bounds { mut first, end } = log.bounds().await.unwrap();
     let mut numbers = Vec::new();
     while first < end {
-        match log.scan(first).next().await.unwrap() {
+        match log.scan(first, end).next().await.unwrap() {
             Ok(page) => {
                 numbers.extend(page.iter().map(|(_, record)| number(record)));
                 first.0 += page.len() as u64;

@@ -33,6 +33,7 @@ struct State {
     faults: Faults,
     sync_count: u64,
     journal_sync_count: u64,
+    read_bytes: u64,
     is_power_off: bool,
     are_syncs_blocked: bool,
     blocked_syncs: u64,
@@ -95,6 +96,11 @@ impl FaultyDisk {
     /// Returns the number of syncs of the journal's files so far.
     pub(super) fn journal_sync_count(&self) -> u64 {
         self.0.state.lock().journal_sync_count
+    }
+
+    /// Returns the number of bytes that have been read from files that are open for writing.
+    pub(super) fn read_bytes(&self) -> u64 {
+        self.0.state.lock().read_bytes
     }
 
     pub(super) fn is_power_off(&self) -> bool {
@@ -303,6 +309,7 @@ impl DiskFile for FaultyFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.disk.0.state.lock().read_bytes += out.len() as u64;
         self.file.read(offset, out)
     }
 

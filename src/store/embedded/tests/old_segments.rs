@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::faulty_disk::overwrite;
+use super::faulty_disk::{FaultyDisk, overwrite};
 use super::*;
 
 const RECORDS: u64 = 5;
@@ -53,7 +53,8 @@ fn replace_with_next_segment(harness: &Harness, number: u64) {
 
 /// Returns the number of the first record that a scan from `from` yields.
 async fn scan(opened: &OpenedHub, from: u64) -> Result<u64, StoreError> {
-    let records = opened.log.scan(Offset(from)).next().await.unwrap()?;
+    let mut runs = opened.log.scan(Offset(from), Offset(u64::MAX));
+    let records = runs.next().await.unwrap()?;
     Ok(number(&records[0].1))
 }
 
@@ -115,5 +116,25 @@ async fn the_index_leads_a_scan_past_the_earlier_part_of_a_segment() {
     assert!(scan(&opened, 0).await.unwrap_err().is_damaged());
     for from in 4..20 {
         assert_eq!(scan(&opened, from).await, Ok(from));
+    }
+}
+
+#[tokio::test]
+async fn a_scan_of_one_record_reads_little_more_than_an_interval_of_the_index() {
+    const SCANS: u64 = 200;
+    for batch_records in [1, 10, 100] {
+        let disk = FaultyDisk::default();
+        let harness = Harness::with_disk(disk.clone());
+        let opened = harness.open().await.unwrap();
+        for first in (0..400).step_by(batch_records) {
+            let numbers = first..first + batch_records as u64;
+            opened.append(numbers, 1_000).await.unwrap();
+        }
+        let before = disk.read_bytes();
+        for offset in (0..SCANS).map(Offset) {
+            assert_eq!(opened.log.scan(offset, offset).count().await, 1);
+        }
+        let bytes = (disk.read_bytes() - before) / SCANS;
+        assert!((1_000..120_000).contains(&bytes), "{bytes} for each scan");
     }
 }

@@ -366,8 +366,20 @@ impl Stream {
         from: u64,
         bytes_max: usize,
     ) -> Result<Vec<StoredMessage>> {
+        self.read_direct_up_to(subject, from, u64::MAX, bytes_max)
+            .await
+    }
+
+    /// Like `read_direct`, for at most `count_max` messages.
+    pub async fn read_direct_up_to(
+        &self,
+        subject: &str,
+        from: u64,
+        count_max: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredMessage>> {
         // Leave space in the route of the responses for the status message that marks their end.
-        let batch = ROUTE_MESSAGES_MAX - 1;
+        let batch = count_max.min(ROUTE_MESSAGES_MAX as u64 - 1);
         let body =
             json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
         let attempts = READ_ATTEMPT_DELAYS.map(|delay| Box::pin(self.query_replica(delay, &body)));

@@ -388,7 +388,7 @@ impl Fetcher {
         self.verify(subscription).await?;
         while let Some(next) = self.next_missing().filter(|next| *next <= known_sequence) {
             self.verify(subscription).await?;
-            for message in self.source.read(next).await? {
+            for message in self.source.read(next, u64::MAX).await? {
                 self.accept(&message)?;
             }
         }

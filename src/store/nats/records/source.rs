@@ -43,12 +43,13 @@ impl LogSource {
 
     /// Reads one or more consecutive messages starting at `from`, a sequence that must be known to have been
     /// stored. Fails with `Trimmed` if that message has been trimmed, and with a transient error if it is
-    /// missing for another reason.
-    pub async fn read(&self, from: u64) -> Result<Vec<StoredMessage>> {
+    /// missing for another reason. It does not go on after the sequence `last`.
+    pub async fn read(&self, from: u64, last: u64) -> Result<Vec<StoredMessage>> {
+        let count_max = last.saturating_sub(from).saturating_add(1);
         let direct_messages = contiguous_prefix(
             from,
             self.stream
-                .read_direct(&self.subject, from, READ_BYTES)
+                .read_direct_up_to(&self.subject, from, count_max, READ_BYTES)
                 .await?,
         );
         if !direct_messages.is_empty() {

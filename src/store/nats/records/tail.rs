@@ -19,7 +19,7 @@ use super::record_batch::{ContinuityChecker, RecordBatch, offset_of, sequence_of
 use crate::store::error::Result;
 use crate::store::nats::client::connection::RETRY_PAUSE;
 use crate::store::nats::client::stream::StoredMessage;
-use crate::store::{RecordRun, StoreErrorCause, Tail};
+use crate::store::{RecordRun, StoreErrorCause, Tail, end_with};
 
 /// A reader returns records in runs. It stops adding record batches to a run at this number of records.
 const RUN_RECORDS: usize = 1024;
@@ -32,6 +32,8 @@ pub struct Reader {
     /// The number (sequence) of the stream's message that holds the next record batch. The fetcher reads it
     /// to decide what to keep buffered.
     next_sequence: Arc<AtomicU64>,
+    /// The sequence after which the reader fetches no message before it needs it.
+    last_sequence: u64,
     /// Detects record batches that are missing from the stream.
     continuity: ContinuityChecker,
     /// The unprocessed messages of the last read from the stream.
@@ -50,6 +52,7 @@ impl Reader {
             next_sequence: Arc::new(AtomicU64::new(first_sequence)),
             fetcher,
             from,
+            last_sequence: u64::MAX,
             continuity: ContinuityChecker::starting_at(first_checked),
             unread_messages: VecDeque::new(),
             cache: None,
@@ -77,6 +80,12 @@ impl Reader {
             }
         })
         .boxed()
+    }
+
+    /// Like `into_stream`, but ends with the first record at or after `last`.
+    pub fn into_scan(mut self, last: Offset) -> Tail {
+        self.last_sequence = sequence_of(last);
+        end_with(self.into_stream(), last)
     }
 
     /// Waits for at least one record. Returns a run with that record and the following ones that are already
@@ -140,7 +149,8 @@ impl Reader {
                         .then_some(false),
                 });
         if !is_buffered.await? {
-            match self.fetcher.source.read(next_sequence).await {
+            let source = &self.fetcher.source;
+            match source.read(next_sequence, self.last_sequence).await {
                 Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
                 result => self.unread_messages = result?.into(),
             }

@@ -31,9 +31,9 @@ impl Interceptor for ScanFailures {
         log.append(records)
     }
 
-    fn scan(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
+    fn scan(&self, log: &Arc<dyn Log>, from: Offset, last: Offset) -> Tail {
         let Some(cause) = self.0.lock().unwrap().pop_front() else {
-            return log.scan(from);
+            return log.scan(from, last);
         };
         stream::iter([Err(StoreError {
             certainty: FailureCertainty::Definite,

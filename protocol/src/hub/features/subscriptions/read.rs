@@ -24,9 +24,14 @@ pub const READ_EXTENTS_MAX: usize = 16;
 pub enum Source {
     /// A page, for [`BacklogRead::on_page`].
     Page(PageId),
-    /// The log's records from this offset on, for [`BacklogRead::on_record`]. If some can't be read, call
+    /// Records of the log, for [`BacklogRead::on_record`]. If some can't be read, call
     /// [`BacklogRead::on_hole`], [`BacklogRead::on_trimmed`] or [`BacklogRead::on_damage`].
-    Log(Offset),
+    Log {
+        /// The offset to start at.
+        from: Offset,
+        /// The scan may end with the first record at or after this offset.
+        last: Offset,
+    },
 }
 
 /// A request to read items of subscriptions, which also collects them. Serve [`BacklogRead::next_source`]
@@ -88,6 +93,13 @@ struct Part {
     /// True if the part only checks that the log has its records.
     is_scrub: bool,
     state: PartState,
+}
+
+impl Part {
+    /// Returns true if a scan that has passed the record at `offset` can go on with this part.
+    fn is_reached_after(&self, offset: Offset) -> bool {
+        self.extent.page.is_none() && self.from.offset.0 <= offset.0.saturating_add(1)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -274,8 +286,19 @@ impl BacklogRead {
             return None;
         }
         let part = self.front()?;
-        let log = Source::Log(part.hole_end.unwrap_or(part.from.offset));
-        Some(part.extent.page.map_or(log, Source::Page))
+        if let Some(page) = part.extent.page {
+            return Some(Source::Page(page));
+        }
+        let from = part.hole_end.unwrap_or(part.from.offset);
+        let mut last = from;
+        for &index in &self.queue {
+            let part = &self.parts[index];
+            if !part.is_reached_after(last) {
+                break;
+            }
+            last = last.max(part.to.offset);
+        }
+        Some(Source::Log { from, last })
     }
 
     /// Takes the page that `next_source` has asked for, or `None` if the store does not have it. Returns false if
@@ -319,8 +342,7 @@ impl BacklogRead {
             return false;
         }
         while let Some(part) = self.front()
-            && part.extent.page.is_none()
-            && part.from.offset.0 <= offset.0.saturating_add(1)
+            && part.is_reached_after(offset)
         {
             if offset < part.to.offset {
                 return !self.is_full();

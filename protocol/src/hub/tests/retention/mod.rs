@@ -85,6 +85,7 @@ fn read_trimmed(
         let mut offset = from.0;
         // The index panics where a real read would wait for ever.
         while reader.read(Offset(offset), &world.log[offset as usize]) {
+            assert!(offset < reader.scan_last().0, "the scan passes its end");
             offset += 1;
         }
     }

@@ -28,7 +28,7 @@ pub use cursor::Cursor;
 
 use self::cursor::{Progress, before};
 use self::search::Search;
-use self::sources::{Scan, Sources};
+use self::sources::{Scan, Sources, last_offset};
 use super::buffers::HistoryView;
 use super::whole_streams::{FOLLOWED_STREAMS_MAX, Filter, Found};
 use crate::hub::base::messages::MessageSource;
@@ -398,6 +398,11 @@ impl PageReader {
         self.scan = scan;
         self.found.clear();
         (self.scanned_bytes < PAGE_SCAN_BYTES_MAX).then_some(self.scan.from.offset)
+    }
+
+    /// Returns the end of the current scan: it needs no record after the first one at or after this offset.
+    pub fn scan_last(&self) -> Offset {
+        last_offset(self.scan.to)
     }
 
     /// Processes the next record of the current scan. Returns true if the scan needs another record. That

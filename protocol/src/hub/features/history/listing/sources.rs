@@ -165,7 +165,7 @@ fn start_after_holes(buffer: &HistoryView<'_>) -> MessageRef {
 }
 
 /// Returns the highest offset whose record may have a message before `place`.
-fn last_offset(place: MessageRef) -> Offset {
+pub(super) fn last_offset(place: MessageRef) -> Offset {
     if place.part > 0 {
         place.offset
     } else {
