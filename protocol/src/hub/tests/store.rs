@@ -18,6 +18,8 @@ pub(super) struct Store {
     pub write_bytes_max: Option<usize>,
     pub pages_read: usize,
     pub records_read: usize,
+    /// The size of the pages and records that were read.
+    pub bytes_read: usize,
     /// The number of messages and reasons in all pages that were written.
     pub items_written: usize,
 }
@@ -87,6 +89,7 @@ impl World {
                 Source::Log { from, last } => (from, last),
                 Source::Page(id) => {
                     store.pages_read += 1;
+                    store.bytes_read += store.pages.get(&id).map_or(0, Bytes::len);
                     read.on_page(store.pages.get(&id).map(|bytes| &bytes[..]));
                     continue;
                 }
@@ -107,6 +110,7 @@ impl World {
                 records_max -= 1;
                 store.records_read += 1;
                 let record = &self.log[offset.0 as usize];
+                store.bytes_read += record.encoded_bytes();
                 if !read.on_record(offset, record) {
                     break;
                 }

@@ -4,11 +4,12 @@
 //! back when their turn comes, together with those that follow them in their lines. Such a read runs beside the
 //! subscription's other reads, and no other group waits for it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
+use super::order::Order;
 use super::queue::Subscription;
-use super::read::one_read_of;
-use crate::log::{MessageRef, QueuedMessage, SubscriptionRecord, Time};
+use super::read::{OneRead, copy_bytes};
+use crate::log::{MessageRef, OpenMessage, QueuedMessage, SubscriptionRecord, Time};
 
 /// The held messages of one subscription that the leader has in memory.
 #[derive(Debug, Default)]
@@ -55,11 +56,8 @@ impl HeldCopies {
     ) {
         let added_bytes: usize = messages.iter().map(QueuedMessage::memory_bytes).sum();
         if self.bytes + added_bytes > bytes_max {
-            // A quarter stays free, so that not every read causes this work.
-            self.shrink(
-                subscription,
-                (bytes_max / 4 * 3).saturating_sub(added_bytes),
-            );
+            let kept_bytes = usable_bytes(bytes_max).saturating_sub(added_bytes);
+            self.shrink(subscription, kept_bytes);
         }
         for message in messages {
             self.keep(subscription, message, usize::MAX);
@@ -93,29 +91,61 @@ impl HeldCopies {
         }
     }
 
-    /// Returns the places to read next, in order: those of `needed`, and then the next of each of their lines in
-    /// turn, as many as fit into `bytes_max` of memory.
+    /// Returns the places to read next, in order, for a read of `read_bytes_max`. `bytes_max` is the limit on the memory
+    /// of all copies.
+    ///
+    /// Each extent costs about the same, however few of its messages are needed. So the lines of `needed` are filled one
+    /// after the other, each up to its share of the memory. More would only push out the copies of other lines.
     pub fn places_to_read(
         &self,
         subscription: &Subscription,
         needed: &[MessageRef],
+        read_bytes_max: usize,
         bytes_max: usize,
     ) -> Vec<MessageRef> {
         let order = &subscription.order;
-        let mut turns = VecDeque::from_iter(needed.iter().copied());
-        let next_missing = || {
-            while let Some(place) = turns.pop_front() {
-                if let Some(message) = order.held().get(&place)
-                    && !self.messages.contains_key(&place)
-                    && subscription.backlog.is_readable(place)
-                {
-                    turns.extend(order.next_after(place));
-                    return Some((place, message));
-                }
+        let leases = subscription.leases.values();
+        let successors = leases.filter_map(|lease| order.next_after(lease.origin));
+        let count_max = subscription.settings().outstanding_max as usize;
+        // The first held message of each line that workers are taking from.
+        let moving = Vec::from_iter(successors.chain(order.ready()).take(count_max));
+        let share = usable_bytes(bytes_max) / moving.len().max(1);
+        let mut read = OneRead::new(subscription, read_bytes_max);
+        for &first in needed {
+            self.visit_missing(order, first, share, |place, message| {
+                read.add(place, message)
+            });
+        }
+        for first in moving {
+            self.visit_missing(order, first, share, |place, message| {
+                read.add_if_passed(place, message)
+            });
+        }
+        read.into_places()
+    }
+
+    /// Visits the messages without a copy among the `bytes_max` of a line that begin at `first`, until `visit` returns
+    /// false. The first may exceed that size.
+    fn visit_missing(
+        &self,
+        order: &Order,
+        first: MessageRef,
+        bytes_max: usize,
+        mut visit: impl FnMut(MessageRef, &OpenMessage) -> bool,
+    ) {
+        let mut bytes = 0;
+        for place in order.line_from(first) {
+            let Some(message) = order.held().get(&place) else {
+                return;
+            };
+            bytes += copy_bytes(message);
+            if bytes > bytes_max && place != first {
+                return;
             }
-            None
-        };
-        one_read_of(subscription, std::iter::from_fn(next_missing), bytes_max)
+            if !self.messages.contains_key(&place) && !visit(place, message) {
+                return;
+            }
+        }
     }
 
     /// Frees messages until the others fit into `bytes_max`.
@@ -138,4 +168,9 @@ impl HeldCopies {
             self.bytes -= message.memory_bytes();
         }
     }
+}
+
+/// Returns the part of `bytes_max` that reads fill. A quarter stays free, so that not every read has to free copies.
+fn usable_bytes(bytes_max: usize) -> usize {
+    bytes_max / 4 * 3
 }

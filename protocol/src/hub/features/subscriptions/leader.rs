@@ -11,7 +11,7 @@ use super::pacer::Pacer;
 use super::paging::Paging;
 use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
-use super::read::{BacklogRead, Destination, messages_of, one_read_of, queued_message};
+use super::read::{BacklogRead, Destination, OneRead, messages_of, queued_message};
 use super::releases::ReleaseDebt;
 use super::state::Subscriptions;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
@@ -204,10 +204,7 @@ impl LeaderEntry {
     ) -> Option<(ReadKind, BacklogRead)> {
         let new_read = |bytes_max| BacklogRead::new(ctx.state, *ctx.epoch, bytes_max);
         if !plan.retries_to_read.is_empty() {
-            let delayed = subscription.delayed.by_place();
-            let retries = plan.retries_to_read.iter();
-            let wanted = retries.filter_map(|place| Some((*place, delayed.get(place)?)));
-            let places = one_read_of(subscription, wanted, bytes_max);
+            let places = retry_places(subscription, plan, bytes_max).into_places();
             // A read goes by place, so a limit could end it before the message that all others wait for.
             let mut read = new_read(usize::MAX);
             read.add_open(ctx.state, subscription, &places);
@@ -249,10 +246,12 @@ impl LeaderEntry {
         if plan.held_to_read.is_empty() || self.held.is_reading || ctx.now < self.held.retry_at {
             return None;
         }
-        let bytes_max = buffer_bytes_max(&ctx.state.subscriptions);
-        let places = self
-            .held
-            .places_to_read(subscription, &plan.held_to_read, bytes_max);
+        let places = self.held.places_to_read(
+            subscription,
+            &plan.held_to_read,
+            buffer_bytes_max(&ctx.state.subscriptions),
+            held_bytes_max_after_read(ctx),
+        );
         let mut read = BacklogRead::new(ctx.state, *ctx.epoch, usize::MAX);
         read.add_open(ctx.state, subscription, &places);
         (!read.is_empty()).then_some(read)
@@ -295,7 +294,8 @@ impl LeaderEntry {
             self.held.retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
         }
         let messages = messages_of(read.take_items()).collect();
-        self.held.fill(subscription, messages, held_bytes_max(ctx));
+        let bytes_max = held_bytes_max_after_read(ctx);
+        self.held.fill(subscription, messages, bytes_max);
     }
 }
 
@@ -649,6 +649,20 @@ impl Leader {
     }
 }
 
+/// Chooses the delayed messages for a read of `bytes_max`: the first of those that `plan` needs.
+fn retry_places<'a>(subscription: &'a Subscription, plan: &Plan, bytes_max: usize) -> OneRead<'a> {
+    let delayed = subscription.delayed.by_place();
+    let mut read = OneRead::new(subscription, bytes_max);
+    for &place in &plan.retries_to_read {
+        if let Some(message) = delayed.get(&place)
+            && !read.add(place, message)
+        {
+            break;
+        }
+    }
+    read
+}
+
 /// Returns true if a read has failed, and not just because its extents were moved or dropped while it ran.
 fn would_fail_again(read: &BacklogRead, subscription: &Subscription) -> bool {
     let lost = read.lost_extents();
@@ -662,6 +676,11 @@ fn held_bytes_max(ctx: &LiveContext) -> usize {
         return 0;
     }
     HELD_BUFFERS * buffer_bytes_max(&ctx.state.subscriptions)
+}
+
+/// Like `held_bytes_max`, but there is room for one read even if memory is short.
+fn held_bytes_max_after_read(ctx: &LiveContext) -> usize {
+    held_bytes_max(ctx).max(buffer_bytes_max(&ctx.state.subscriptions))
 }
 
 /// Returns the limit on the memory of a subscription's buffered waiting messages, in bytes.

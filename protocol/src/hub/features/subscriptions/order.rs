@@ -178,6 +178,12 @@ impl Order {
         line.get(index + 1).copied()
     }
 
+    /// Iterates over the message at `place` and those that follow it in its line.
+    pub fn line_from(&self, place: MessageRef) -> impl Iterator<Item = MessageRef> {
+        let found = self.find(place).into_iter();
+        found.flat_map(|(line, index)| line.range(index..).copied())
+    }
+
     /// Returns the number of messages before the one at `place` in its line.
     pub fn count_before(&self, place: MessageRef) -> Option<usize> {
         self.find(place).map(|(_, index)| index)

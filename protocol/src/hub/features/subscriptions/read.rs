@@ -2,8 +2,9 @@
 //! (R15).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
+use super::backlog::Backlog;
 use super::index::{Patterns, PrefixIndex};
 use super::queue::Subscription;
 use crate::hub::base::messages::MessageSource;
@@ -615,32 +616,72 @@ impl BacklogRead {
     }
 }
 
-/// Returns the first places of `wanted`, sorted: as many as one read covers, and as fit into `bytes_max` of memory.
-/// The first may exceed that.
-pub fn one_read_of<'a>(
-    subscription: &Subscription,
-    wanted: impl Iterator<Item = (MessageRef, &'a OpenMessage)>,
-    bytes_max: usize,
-) -> Vec<MessageRef> {
-    let mut places = Vec::new();
-    let mut extents = Vec::new();
-    let mut bytes = 0;
-    for (place, message) in wanted {
-        bytes += message.bytes as usize + size_of::<QueuedMessage>();
-        if bytes > bytes_max && !places.is_empty() {
-            break;
+/// Returns the approximate memory of a copy of an open message, in bytes.
+pub fn copy_bytes(message: &OpenMessage) -> usize {
+    message.bytes as usize + size_of::<QueuedMessage>()
+}
+
+/// Chooses the open messages for one read: as many as lie in `READ_EXTENTS_MAX` extents, and fit into its memory.
+pub struct OneRead<'a> {
+    backlog: &'a Backlog,
+    places: BTreeSet<MessageRef>,
+    extent_count: usize,
+    /// The memory that further messages may use, in bytes. The first message may exceed it.
+    bytes_left: usize,
+}
+
+impl<'a> OneRead<'a> {
+    pub fn new(subscription: &'a Subscription, bytes_max: usize) -> Self {
+        Self {
+            backlog: &subscription.backlog,
+            places: BTreeSet::new(),
+            extent_count: 0,
+            bytes_left: bytes_max,
         }
-        let extent = subscription.backlog.extent_of(place);
-        if !extents.contains(&extent) {
-            extents.push(extent);
-        }
-        if extents.len() > READ_EXTENTS_MAX {
-            break;
-        }
-        places.push(place);
     }
-    places.sort_unstable();
-    places
+
+    /// Adds the message at `place`. Returns false if it is lost, or does not fit.
+    pub fn add(&mut self, place: MessageRef, message: &OpenMessage) -> bool {
+        if self.places.contains(&place) {
+            return true;
+        }
+        let bytes = copy_bytes(message);
+        let fits = bytes <= self.bytes_left || self.places.is_empty();
+        if !fits || !self.backlog.is_readable(place) {
+            return false;
+        }
+        if self.covered_around(place).is_none() {
+            if self.extent_count == READ_EXTENTS_MAX {
+                return false;
+            }
+            self.extent_count += 1;
+        }
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.places.insert(place);
+        true
+    }
+
+    /// Like `add`, but only if the store has to pass the message anyway.
+    pub fn add_if_passed(&mut self, place: MessageRef, message: &OpenMessage) -> bool {
+        let covered = self.covered_around(place);
+        covered.is_some_and(|offsets| offsets.contains(&place.offset)) && self.add(place, message)
+    }
+
+    /// Returns the offsets that are read of the extent that has `place`, if any. A page is read whole.
+    fn covered_around(&self, place: MessageRef) -> Option<RangeInclusive<Offset>> {
+        let extent = self.backlog.extent_of(place)?.id;
+        let mut chosen = self.places.range(extent.first..=extent.last);
+        let first = chosen.next()?;
+        if extent.page.is_some() {
+            return Some(extent.first.offset..=extent.last.offset);
+        }
+        Some(first.offset..=chosen.next_back().unwrap_or(first).offset)
+    }
+
+    /// Returns the places of the messages, sorted.
+    pub fn into_places(self) -> Vec<MessageRef> {
+        Vec::from_iter(self.places)
+    }
 }
 
 /// Returns the message that `record` adds to subscriptions at `origin`, as it is first delivered. Returns

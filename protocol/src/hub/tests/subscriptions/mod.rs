@@ -2,6 +2,7 @@
 
 mod answers;
 mod backlog;
+mod catching_up;
 mod crowding;
 mod dead_letters;
 mod delays;

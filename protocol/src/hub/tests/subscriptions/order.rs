@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Stores and applies the pending appends with one write, and serves the pending I/O meanwhile.
-    fn write_once(&mut self) {
+    pub(super) fn write_once(&mut self) {
         let io_count = self.io.len();
         while !self.appends.is_empty() {
             self.store();
