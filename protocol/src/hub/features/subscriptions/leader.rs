@@ -9,7 +9,7 @@ use super::forecast::Forecast;
 use super::held::HeldCopies;
 use super::pacer::Pacer;
 use super::paging::Paging;
-use super::plan::{Plan, Planner, record_bytes_max};
+use super::plan::{EXAMINED_MAX, Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
 use super::read::{BacklogRead, Destination, OneRead, messages_of, queued_message};
 use super::releases::ReleaseDebt;
@@ -204,7 +204,7 @@ impl LeaderEntry {
     ) -> Option<(ReadKind, BacklogRead)> {
         let new_read = |bytes_max| BacklogRead::new(ctx.state, *ctx.epoch, bytes_max);
         if !plan.retries_to_read.is_empty() {
-            let places = retry_places(subscription, plan, bytes_max).into_places();
+            let places = retry_places(ctx, subscription, plan, bytes_max);
             // A read goes by place, so a limit could end it before the message that all others wait for.
             let mut read = new_read(usize::MAX);
             read.add_open(ctx.state, subscription, &places);
@@ -649,8 +649,14 @@ impl Leader {
     }
 }
 
-/// Chooses the delayed messages for a read of `bytes_max`: the first of those that `plan` needs.
-fn retry_places<'a>(subscription: &'a Subscription, plan: &Plan, bytes_max: usize) -> OneRead<'a> {
+/// Chooses the delayed messages for a read of `bytes_max`: the first of those that `plan` needs. If memory allows, later
+/// ones come along where the store passes them anyway, so that retries which fall due one by one don't each cost a page.
+fn retry_places(
+    ctx: &LiveContext,
+    subscription: &Subscription,
+    plan: &Plan,
+    bytes_max: usize,
+) -> Vec<MessageRef> {
     let delayed = subscription.delayed.by_place();
     let mut read = OneRead::new(subscription, bytes_max);
     for &place in &plan.retries_to_read {
@@ -660,7 +666,14 @@ fn retry_places<'a>(subscription: &'a Subscription, plan: &Plan, bytes_max: usiz
             break;
         }
     }
-    read
+    if has_spare_memory(ctx.budget) {
+        for (_, place) in subscription.delayed.by_time().take(EXAMINED_MAX) {
+            if let Some(message) = delayed.get(&place) {
+                read.add_if_passed(place, message);
+            }
+        }
+    }
+    read.into_places()
 }
 
 /// Returns true if a read has failed, and not just because its extents were moved or dropped while it ran.

@@ -17,7 +17,7 @@ use crate::log::{Advanced, AgedMessage, Assigned, MessageRef, SubscriptionRecord
 /// The size up to which messages share a record, in bytes. A larger message gets a record of its own.
 const RECORD_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of delayed messages, and of held ones, that one plan looks at (R15).
-const EXAMINED_MAX: usize = 2 * OUTSTANDING_MAX as usize;
+pub const EXAMINED_MAX: usize = 2 * OUTSTANDING_MAX as usize;
 /// The fold's age of the first waiting message is corrected once it is wrong by this many milliseconds.
 const AGE_ERROR_MS: u64 = 1_000;
 /// The time after which a subscription is planned again if it is stalled, or may be sparing a worker, in

@@ -129,3 +129,28 @@ fn ordered_imports_of_other_shapes_are_read_in_runs() {
         import.expect_cheap_reads();
     }
 }
+
+#[test]
+fn retries_that_fall_due_one_by_one_share_the_reads_of_their_page() {
+    const COUNT: usize = 100;
+    let mut world = world_with(over("*"));
+    world.publish_to_each(0..COUNT, JOB_BYTES);
+    let mut settlements = Vec::new();
+    for (job, seconds) in world.pull("q", COUNT as u32).iter().zip(1..) {
+        settlements.push(Settlement {
+            delay_seconds: Some(seconds),
+            ..job.settlement(Outcome::Abandon)
+        });
+    }
+    world
+        .execute(Action::transact(Vec::new(), settlements))
+        .unwrap();
+    world.trim();
+    world.store.borrow_mut().bytes_read = 0;
+    for _ in 0..COUNT {
+        world.pass_ms(1_000);
+        let job = world.pull_one("q");
+        world.settle_job(&job, Outcome::Complete);
+    }
+    world.expect_cheap_reads(COUNT);
+}
