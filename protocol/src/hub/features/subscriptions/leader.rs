@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::backlog::EXTENT_BYTES;
 use super::buffer::{Buffer, has_spare_memory};
 use super::forecast;
 use super::forecast::Forecast;
@@ -11,7 +12,7 @@ use super::pacer::Pacer;
 use super::paging::Paging;
 use super::plan::{EXAMINED_MAX, Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
-use super::read::{BacklogRead, Destination, OneRead, messages_of, queued_message};
+use super::read::{BacklogRead, Destination, OneRead, Source, messages_of, queued_message};
 use super::releases::ReleaseDebt;
 use super::state::Subscriptions;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
@@ -45,6 +46,9 @@ const HELD_BUFFERS: usize = 4;
 pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
 /// The time between two attempts to read a lost extent, in milliseconds. An operator may have put it back.
 const RECHECK_MS: u64 = 30_000;
+/// The number of passes over the log that subscriptions may make to catch up, each for its own messages. Beyond that,
+/// one pass that copies their messages into pages is cheaper.
+const PASSES_MAX: usize = 8;
 
 /// The leader's state for all subscriptions of a hub. It is derived from the fold.
 #[derive(Debug)]
@@ -59,6 +63,9 @@ pub struct Leader {
     /// The subscriptions that wait for their turn to read.
     read_queue: VecDeque<Offset>,
     reads_in_flight: usize,
+    /// While this is set, the waiting messages before this offset are not read from the log, because they are being
+    /// copied into pages.
+    copying_before: Option<Offset>,
     /// The size of each subscription's record in flight, in bytes. A subscription has at most one, because
     /// the next record is planned from the result of the previous one.
     appending: BTreeMap<Offset, usize>,
@@ -312,6 +319,7 @@ impl Leader {
             entries,
             read_queue: VecDeque::new(),
             reads_in_flight: 0,
+            copying_before: None,
             appending: BTreeMap::new(),
             appending_bytes: 0,
             append_queue: VecDeque::new(),
@@ -492,6 +500,7 @@ impl Leader {
             return self.paging.on_read(ctx, read);
         };
         self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
+        self.copy_if_cheaper(ctx, &read);
         let (Destination::Buffer(id) | Destination::Held(id)) = destination;
         let subscription = ctx.state.subscriptions.by_id(id);
         let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscription) else {
@@ -501,6 +510,26 @@ impl Leader {
         match destination {
             Destination::Buffer(_) => entry.on_read(ctx.now, subscription, read),
             Destination::Held(_) => entry.on_held_read(ctx, subscription, read),
+        }
+    }
+
+    /// Has all extents in the log copied now, if `read` has passed mostly other records than its own, and many
+    /// subscriptions would do the same.
+    fn copy_if_cheaper(&mut self, ctx: &LiveContext, read: &BacklogRead) {
+        if read.scanned_bytes <= EXTENT_BYTES.max(read.collected_bytes * PASSES_MAX as u64) {
+            return;
+        }
+        let mut reader_count = 0;
+        for subscription in ctx.state.subscriptions.iter() {
+            let entry = self.entries.get(&subscription.created());
+            let has_gap = entry.is_some_and(|entry| entry.buffer.has_gap());
+            reader_count += usize::from(has_gap && subscription.backlog.first_needed().is_some());
+        }
+        if reader_count > PASSES_MAX
+            && let Some(applied) = ctx.state.applied()
+        {
+            self.paging.set_trimmable(applied);
+            self.copying_before = Some(applied);
         }
     }
 
@@ -525,6 +554,11 @@ impl Leader {
             self.serve(ctx, id, is_isolated);
         }
         self.paging.run(ctx);
+        // The copy has ended, or pauses after a failure or for lack of space. Workers must not wait for that.
+        if !self.paging.has_job() && self.copying_before.take().is_some() {
+            self.changed.extend(self.entries.keys());
+            self.run(ctx, is_isolated);
+        }
     }
 
     /// Proposes the record and starts the read that one subscription needs next, if any. If no record is due,
@@ -639,6 +673,7 @@ impl Leader {
         let bytes_max = waiting_bytes_max(&ctx.state.subscriptions, subscription) / 2;
         if entry.read.is_none()
             && let Some((kind, read)) = entry.plan_read(ctx, subscription, plan, bytes_max)
+            && !awaits_copy(kind, &read, self.copying_before)
             && start(ctx, read, Destination::Buffer(id))
         {
             entry.read = Some(kind);
@@ -647,6 +682,14 @@ impl Leader {
             entry.held.is_reading = start(ctx, read, Destination::Held(id));
         }
     }
+}
+
+/// Returns true if a read would take waiting messages from the log that are being copied into pages.
+fn awaits_copy(kind: ReadKind, read: &BacklogRead, copying_before: Option<Offset>) -> bool {
+    let (ReadKind::Gap, Some(Source::Log { from, .. })) = (kind, read.next_source()) else {
+        return false;
+    };
+    copying_before.is_some_and(|before| from < before)
 }
 
 /// Chooses the delayed messages for a read of `bytes_max`: the first of those that `plan` needs. If memory allows, later

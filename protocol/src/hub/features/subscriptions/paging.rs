@@ -52,7 +52,8 @@ const SHORTAGE_WAIT_MS: u64 = 45_000;
 #[derive(Debug)]
 pub struct Paging {
     operation: Option<Operation>,
-    /// The log could be trimmed up to here if there were no subscriptions.
+    /// The extents that begin before this offset are copied. Usually, the log could be trimmed up to here if there
+    /// were no subscriptions. See `Leader::copy_if_cheaper` for the exception.
     trimmable: Offset,
     /// True if there may be something to seal, import or copy.
     has_work: bool,

@@ -58,6 +58,10 @@ pub struct BacklogRead {
     epoch: LogEpoch,
     /// The memory that further messages may use, in bytes. The last message may exceed it.
     bytes_left: usize,
+    /// The size of the log's records that the read has passed, in bytes.
+    pub(super) scanned_bytes: u64,
+    /// The size of the items that it has collected, in bytes.
+    pub(super) collected_bytes: u64,
 }
 
 /// The part of the leader's state that a read is for, with the id of its subscription.
@@ -135,6 +139,8 @@ impl BacklogRead {
             starts: state.starts.clone(),
             epoch,
             bytes_left: bytes_max.max(1),
+            scanned_bytes: 0,
+            collected_bytes: 0,
         }
     }
 
@@ -335,6 +341,7 @@ impl BacklogRead {
 
     /// Takes the log's next record. Pass the records in order and without gaps, until this returns false.
     pub fn on_record(&mut self, offset: Offset, record: &Record) -> bool {
+        self.scanned_bytes += record.encoded_bytes() as u64;
         let range = self.skipped.range(..=offset.0).next_back();
         let range = range.map(|(_, range)| range);
         if let Some(record) = OffsetRange::effect_of(range, offset, record)
@@ -606,6 +613,7 @@ impl BacklogRead {
         if self.is_full() {
             return false;
         }
+        self.collected_bytes += u64::from(item.backlog_bytes());
         if let Item::Message(message) = &item {
             self.bytes_left = self.bytes_left.saturating_sub(message.memory_bytes());
         }

@@ -154,3 +154,63 @@ fn retries_that_fall_due_one_by_one_share_the_reads_of_their_page() {
     }
     world.expect_cheap_reads(COUNT);
 }
+
+/// Returns a hub with `count` subscriptions to a group each. Each has `jobs` jobs, which only the log has.
+fn after_outage(count: usize, jobs: usize) -> World {
+    let mut world = World::new();
+    for number in 0..count {
+        world.create(&format!("q{number}"), over(&format!("g{number}")));
+    }
+    world.publish_to_each((0..count * jobs).map(|number| number % count), JOB_BYTES);
+    world.restart_from_checkpoint();
+    world
+}
+
+#[test]
+fn workers_of_many_subscriptions_that_return_one_by_one_do_not_each_read_the_whole_log() {
+    let mut world = after_outage(64, 20);
+    for number in 0..64 {
+        assert_eq!(world.drain(&format!("q{number}")).len(), 20);
+    }
+    world.expect_cheap_reads(64 * 20);
+}
+
+#[test]
+fn workers_of_many_subscriptions_that_return_at_once_do_not_each_read_the_whole_log() {
+    for (count, jobs) in [(64, 20), (256, 5)] {
+        let mut world = after_outage(count, jobs);
+        let pulls = Vec::from_iter((0..count).map(|n| world.start_pull(&format!("q{n}"), 100)));
+        world.commit_all();
+        for pull in pulls {
+            assert_eq!(world.pulled(pull).unwrap().len(), jobs);
+        }
+        world.expect_cheap_reads(count * jobs);
+    }
+}
+
+#[test]
+fn workers_of_many_subscriptions_get_their_jobs_from_the_log_if_no_page_can_be_written() {
+    let mut world = after_outage(32, 10);
+    world.store.borrow_mut().write_bytes_max = Some(0);
+    for number in 0..32 {
+        assert_eq!(world.drain(&format!("q{number}")).len(), 10);
+    }
+    assert_eq!(world.pages_in_use(), []);
+}
+
+#[test]
+fn no_page_is_written_early_for_a_few_subscriptions_or_for_those_that_share_their_jobs() {
+    for (count, groups) in [(4, 32), (12, 1)] {
+        let mut world = World::new();
+        for number in 0..count {
+            let pattern = format!("g{}", number % groups);
+            world.create(&format!("q{number}"), over(&pattern));
+        }
+        world.publish_to_each((0..320).map(|number| number % groups), JOB_BYTES);
+        world.restart_from_checkpoint();
+        for number in 0..count {
+            assert_eq!(world.drain(&format!("q{number}")).len(), 320 / groups);
+        }
+        assert_eq!(world.store.borrow().items_written, 0);
+    }
+}
