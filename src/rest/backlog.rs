@@ -248,6 +248,7 @@ mod tests {
             bytes: 1,
             attempts: 3,
             has_expired: false,
+            is_released: false,
             cause: Some(DeathCause::Rejected),
             reason: None,
         };

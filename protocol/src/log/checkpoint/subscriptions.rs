@@ -134,6 +134,7 @@ impl From<AgedMessage> for OpenMessage {
             has_expired: false,
             cause: None,
             reason: None,
+            is_released: false,
         }
     }
 }
@@ -195,6 +196,9 @@ pub struct OpenMessage {
     /// The last reason that a worker has given.
     #[n(7)]
     pub reason: Option<ReasonRef>,
+    /// True from a release until the next lease.
+    #[cbor(n(8), skip_if = "cbor::is_false")]
+    pub is_released: bool,
 }
 
 /// Refers to the reason of a settlement.

@@ -75,11 +75,11 @@ impl Plan {
 /// The delayed messages to deliver next.
 #[derive(Default)]
 struct Retries {
-    /// The places of the messages, in the order of delivery. Messages that need an exclusive lease come first, so that
-    /// they get the idle workers.
+    /// The places of the messages, in the order of delivery.
     places: Vec<MessageRef>,
-    /// The number of messages at the start of `places` that need an exclusive lease.
-    exclusive_count: usize,
+    /// The number of urgent messages, which are at the start of `places` so that they get the idle workers. A message is
+    /// urgent if it needs an exclusive lease, unless it has been released: that can happen any number of times.
+    urgent_count: usize,
     /// Set if a further message is due, but needs an exclusive lease and finds no idle worker: the time
     /// since which it is due.
     waiting_since: Option<Time>,
@@ -241,17 +241,22 @@ impl Planner<'_> {
                 continue;
             }
             let message = subscription.delayed.by_place().get(&place);
-            if !message.is_some_and(|message| subscription.needs_exclusive_lease(message)) {
+            let Some(message) = message.filter(|it| subscription.needs_exclusive_lease(it)) else {
+                retries.places.push(place);
+                continue;
+            };
+            let idle = *idle_count.get_or_insert_with(|| subscription.workers.idle_count());
+            // No worker is spared for it while one is idle, because it may be the turn of a first attempt.
+            if message.is_released && idle > 0 {
                 retries.places.push(place);
                 continue;
             }
-            let idle = *idle_count.get_or_insert_with(|| subscription.workers.idle_count());
-            if retries.exclusive_count >= idle {
+            if retries.urgent_count >= idle {
                 retries.waiting_since.get_or_insert(due_at);
                 continue;
             }
-            retries.places.insert(retries.exclusive_count, place);
-            retries.exclusive_count += 1;
+            retries.places.insert(retries.urgent_count, place);
+            retries.urgent_count += 1;
         }
         retries
     }
@@ -276,7 +281,7 @@ impl Planner<'_> {
             && self.buffer.retry(first).is_none()
         {
             // No other message may take the idle worker that an exclusive lease has waited for.
-            plan.retries_to_read = match retries.exclusive_count {
+            plan.retries_to_read = match retries.urgent_count {
                 0 => retries.places,
                 _ => vec![first],
             };
@@ -304,15 +309,15 @@ impl Planner<'_> {
         self.record_of(offer, spares_worker, passed_count)
     }
 
-    /// Returns the number of retries that go before the next first attempt. Exclusive leases don't wait for a turn.
+    /// Returns the number of retries that go before the next first attempt. Urgent ones don't wait for a turn.
     fn leading_retry_count(&self, retries: &Retries) -> usize {
         if self.subscription.waits_for_retry() {
             return retries.places.len();
         }
         if self.subscription.was_last_lease_retry {
-            return retries.exclusive_count;
+            return retries.urgent_count;
         }
-        retries.exclusive_count.max(1)
+        retries.urgent_count.max(1)
     }
 
     /// Returns true if the next first attempt has yet to be read from the store. That is a held message that is ready,

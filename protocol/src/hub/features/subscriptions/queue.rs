@@ -434,6 +434,7 @@ impl Subscription {
             self.counts.delivered += 1;
             self.counts.redelivered += u64::from(message.attempts > 0);
             message.attempts = message.attempts.saturating_add(1);
+            message.is_released = false;
             message.time = time.plus_seconds(assigned.wait_seconds.into());
             let lease = Lease {
                 origin: queued.origin,
@@ -704,6 +705,7 @@ impl Subscription {
         let delay = delay_seconds.unwrap_or(RELEASE_DELAY_SECONDS);
         self.released_bytes.push(message.bytes);
         message.attempts = message.attempts.saturating_sub(1);
+        message.is_released = true;
         message.time = time.plus_seconds(delay.into());
         self.delayed.insert(lease.origin, message);
         self.counts.released += 1;

@@ -74,6 +74,7 @@ struct Task {
     time: Time,
     attempts: u32,
     has_expired: bool,
+    is_released: bool,
     reason: Option<String>,
     /// True if its group was purged while it waited. It counts as waiting until the cursor has passed it.
     is_purged: bool,
@@ -90,6 +91,7 @@ impl Task {
             time: now,
             attempts: 0,
             has_expired: false,
+            is_released: false,
             reason: None,
             is_purged: false,
         }
@@ -154,10 +156,11 @@ impl Model {
         if is_held || is_turn_of_retries || first_attempts.is_empty() {
             return due;
         }
-        // An exclusive lease need not wait for a turn.
+        // An exclusive lease need not wait for a turn, except after a release.
         for index in due {
             let task = &self.tasks[index];
-            if task.has_expired && task.attempts + 1 == self.settings.deliveries_max {
+            let is_last = task.attempts + 1 == self.settings.deliveries_max;
+            if task.has_expired && is_last && !task.is_released {
                 first_attempts.push(index);
             }
         }
@@ -221,6 +224,7 @@ impl Model {
             let task = &mut self.tasks[index];
             self.was_last_lease_retry = task.state == Some(Delayed);
             task.attempts += 1;
+            task.is_released = false;
             task.enter(Leased, self.world.now.plus_ms(ACK_WAIT_MS));
             assert_eq!(job.attempt(), task.attempts);
             let is_exclusive = task.has_expired && task.attempts == self.settings.deliveries_max;
@@ -272,6 +276,7 @@ impl Model {
             Outcome::Abandon => task.fail(self.settings.deliveries_max, delay_seconds, now),
             Outcome::Release => {
                 task.attempts -= 1;
+                task.is_released = true;
                 task.enter(Delayed, now.plus_seconds(delay_seconds.unwrap_or(1).into()));
             }
         }

@@ -174,3 +174,101 @@ fn with_one_lease_at_a_time_and_no_order_by_group_a_retry_has_every_turn() {
         world.settle_job(&jobs[0], Outcome::Abandon);
     }
 }
+
+/// Returns a hub in which the jobs below `count` have lost a lease, and are due for their last attempt.
+fn with_last_attempts(settings: SubscriptionSettings, count: usize) -> World {
+    let mut world = world_with(SubscriptionSettings {
+        deliveries_max: 2,
+        ..settings
+    });
+    for number in 0..count {
+        world.publish_to(&format!("g{number}"), &numbered(number, 0));
+    }
+    assert_eq!(world.pull("q", 100).len(), count);
+    world.pass_ms(ACK_WAIT_MS);
+    world
+}
+
+#[test]
+fn last_attempts_that_are_always_released_run_alone_and_leave_half_of_a_rate_to_the_others() {
+    for (rate, refused_count, worker_count) in [(1.0, 2, 1), (1.0, 5, 3), (9.0, 12, 1)] {
+        for settings in [over("*"), ordered()] {
+            let mut world = with_last_attempts(settings, refused_count);
+            world.change(SubscriptionSettings {
+                deliveries_per_second: Some(DeliveryRate::new(rate)),
+                ..world.status("q").settings
+            });
+            let mut workers = Vec::new();
+            for number in 0..worker_count {
+                let id = format!("worker{number}");
+                workers.push((world.open(&id), 0));
+                world.add_worker(&id, 16, u64::MAX);
+            }
+            for number in refused_count..refused_count + 20 {
+                world.publish_to(&format!("g{number}"), &numbered(number, 0));
+            }
+            let mut leases = String::new();
+            for _ in 0..1_200 {
+                world.pass_ms(50);
+                for (worker, seen_count) in &mut workers {
+                    let jobs = world.jobs_of(worker).split_off(*seen_count);
+                    *seen_count += jobs.len();
+                    let kinds = pattern(&jobs, refused_count);
+                    assert!(kinds == "R" || !kinds.contains('R'), "{kinds}");
+                    leases += &kinds;
+                    for job in jobs {
+                        let is_refused = number_of(&job) < refused_count;
+                        let outcome =
+                            [Outcome::Complete, Outcome::Release][usize::from(is_refused)];
+                        world.settle_job(&job, outcome);
+                    }
+                }
+                if leases.matches('F').count() == 20 {
+                    break;
+                }
+            }
+            assert_eq!(leases.trim_matches('R'), "FR".repeat(19) + "F", "{rate}");
+        }
+    }
+}
+
+#[test]
+fn released_last_attempts_take_turns_with_other_retries_too_and_across_restarts() {
+    let mut world = with_last_attempts(over("*"), 2);
+    let last_attempts = [world.pull_one("q"), world.pull_one("q")];
+    world.publish_numbers(2..7, 0);
+    let other = world.pull_one("q");
+    let release = |world: &mut World, job: &Job| {
+        world.settle_job(job, Outcome::Release);
+        world.pass_ms(1_000);
+    };
+    for job in last_attempts.iter().chain([&other]) {
+        release(&mut world, job);
+    }
+    let mut numbers = Vec::new();
+    for _ in 0..8 {
+        world.restart_from_checkpoint();
+        let job = world.pull_one("q");
+        numbers.push(number_of(&job));
+        match number_of(&job) {
+            0..3 => release(&mut world, &job),
+            _ => world.settle_job(&job, Outcome::Complete),
+        }
+    }
+    assert_eq!(numbers, [0, 3, 1, 4, 2, 5, 0, 6]);
+}
+
+#[test]
+fn a_busy_worker_is_drained_for_the_turn_of_a_released_last_attempt() {
+    let mut world = with_last_attempts(over("*"), 1);
+    let worker = world.open("worker");
+    world.add_worker("worker", 2, u64::MAX);
+    world.publish_numbers(1..6, 0);
+    world.settle_job(&world.jobs_of(&worker)[0], Outcome::Release);
+    world.pass_ms(1_000);
+    for index in 1..3 {
+        assert_eq!(summaries(&world.jobs_of(&worker)[1..]), ["1/1", "2/1"]);
+        world.settle_job(&world.jobs_of(&worker)[index], Outcome::Complete);
+    }
+    assert_eq!(summaries(&world.jobs_of(&worker)[3..]), ["0/2"]);
+}

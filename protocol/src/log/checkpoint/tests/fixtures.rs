@@ -306,6 +306,7 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
         bytes: 4,
         attempts: 2,
         has_expired: true,
+        is_released: false,
         cause,
         reason: Some(ReasonRef {
             offset: Offset(5),

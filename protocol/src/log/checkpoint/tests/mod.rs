@@ -347,21 +347,22 @@ fn open_message() -> impl Strategy<Value = OpenMessage> {
         any::<([u64; 3], u32, u8, bool)>(),
         option::of(select(causes)),
         option::of(reason),
+        any::<bool>(),
     )
-        .prop_map(
-            |(([serial, published_at, time], bytes, attempts, has_expired), cause, reason)| {
-                OpenMessage {
-                    serial,
-                    published_at: Time(published_at),
-                    time: Time(time),
-                    bytes,
-                    attempts,
-                    has_expired,
-                    cause,
-                    reason,
-                }
-            },
-        )
+        .prop_map(|(numbers, cause, reason, is_released)| {
+            let ([serial, published_at, time], bytes, attempts, has_expired) = numbers;
+            OpenMessage {
+                serial,
+                published_at: Time(published_at),
+                time: Time(time),
+                bytes,
+                attempts,
+                has_expired,
+                cause,
+                reason,
+                is_released,
+            }
+        })
 }
 
 fn subscriptions() -> impl Strategy<Value = SubscriptionsCheckpoint> {

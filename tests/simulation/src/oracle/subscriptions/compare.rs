@@ -207,6 +207,7 @@ impl Stored {
             bytes: self.message.backlog_bytes(),
             attempts: self.attempts as u8,
             has_expired: self.has_expired,
+            is_released: self.is_released,
             cause,
             reason: self.reason.as_ref().and_then(Reason::to_ref),
         })

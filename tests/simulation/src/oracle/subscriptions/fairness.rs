@@ -45,6 +45,6 @@ impl Queue {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Given {
     pub has_first_attempt: bool,
-    /// Exclusive leases don't count, because they need not wait for a turn.
+    /// Exclusive leases don't count, because most need not wait for a turn.
     pub has_ordinary_retry: bool,
 }

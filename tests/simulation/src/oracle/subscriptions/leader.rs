@@ -437,6 +437,7 @@ impl Queue {
         self.counts.redelivered += u64::from(queued.attempt > 1);
         if let Some(stored) = self.messages.get_mut(&queued.origin) {
             stored.attempts = queued.attempt;
+            stored.is_released = false;
             stored.state = State::Leased(lease);
         }
     }

@@ -496,6 +496,7 @@ impl Subscriptions {
             Outcome::Release => {
                 let delay_seconds = settlement.delay_seconds.unwrap_or(1);
                 stored.attempts -= 1;
+                stored.is_released = true;
                 stored.state = State::Delayed {
                     until: time.plus_seconds(delay_seconds.into()),
                 };

@@ -46,6 +46,8 @@ pub(super) struct Stored {
     pub attempts: u32,
     /// True if one of its leases has run out.
     pub has_expired: bool,
+    /// True from a release until the next lease.
+    pub is_released: bool,
     /// True if it has been held, so that messages of other groups may overtake it. It still waits.
     pub is_passed: bool,
     /// True if its group was purged before the cursor reached it. It waits until the cursor passes it.
@@ -214,6 +216,7 @@ impl Queue {
             },
             attempts: 0,
             has_expired: false,
+            is_released: false,
             is_passed: false,
             is_purged: false,
             reason: None,
