@@ -54,6 +54,11 @@ impl Fingerprints {
         for key in keys {
             list.insert(key.ack_id, key.fingerprint);
         }
+        // The running list may have had no spare entries.
+        list.in_order.shrink_to_fit();
+        if let Some(out_of_order) = &mut list.out_of_order {
+            out_of_order.entries.shrink_to_fit();
+        }
         list
     }
 
@@ -247,6 +252,21 @@ mod tests {
         (1..=30_000).for_each(|id| list.insert(id, fingerprint(0)));
         assert_eq!(list.memory_bytes(), 240_000);
         assert!(list.contains(20_001) && !list.contains(20_000));
+    }
+
+    #[test]
+    fn a_restored_list_is_no_larger_than_one_that_has_shrunk_and_filled_up() {
+        let mut list = Fingerprints::restore(1_000, 0, &[]);
+        (1..=1_000).for_each(|id| list.insert(id, fingerprint(0)));
+        while list.len() > 100 {
+            list.pop_oldest();
+        }
+        list.shrink();
+        for id in 1_001..1_200 {
+            list.insert(id, fingerprint(0));
+            let restored = Fingerprints::restore(1_000, 0, &Vec::from_iter(list.iter()));
+            assert!(restored.memory_bytes() <= list.memory_bytes());
+        }
     }
 
     #[test]

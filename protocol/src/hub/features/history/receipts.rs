@@ -151,6 +151,35 @@ impl Receipts {
                 receipts.push(number, receipt);
             }
         }
+        // The running lists may have had no spare entries.
+        receipts.offsets.shrink_to_fit();
+        receipts.rewinds.shrink_to_fit();
+        receipts.joins_without_ack.shrink_to_fit();
         Some(Box::new(receipts))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::Fingerprint;
+
+    #[test]
+    fn restored_receipts_are_no_larger_than_those_that_have_shrunk() {
+        let mut window = AckWindow::new(100);
+        let mut receipts = Receipts::default();
+        let rewind = Some(RewindOutcome {
+            rewound: 1,
+            is_complete: true,
+            after: None,
+        });
+        for number in 1..200 {
+            window.insert(number, Fingerprint::from_stored(number));
+            let offset = Offset(number);
+            receipts.insert_for_ack(&window, Receipt { offset, rewind });
+            receipts.shrink_to(&window);
+            let restored = Receipts::restore(receipts.to_checkpoint(&window), &window);
+            assert!(restored.unwrap().memory_bytes() <= receipts.memory_bytes());
+        }
     }
 }
