@@ -103,11 +103,13 @@ impl RetryGuard {
         self.list.is_none()
     }
 
-    /// Returns the approximate size in memory, in bytes.
+    /// Returns the approximate size in memory, in bytes. Each unconfirmed request counts as the suspect that a resume
+    /// or a restore would make of it.
     pub fn memory_bytes(&self) -> usize {
         self.list.as_ref().map_or(0, |list| {
-            list.suspects.len() * SUSPECT_BYTES
-                + list.recent.capacity() * size_of::<(Offset, AckKey)>()
+            let buffer_bytes = list.recent.capacity() * size_of::<(Offset, AckKey)>();
+            let recent_bytes = buffer_bytes.max(list.recent.len() * SUSPECT_BYTES);
+            list.suspects.len() * SUSPECT_BYTES + recent_bytes
         })
     }
 
