@@ -181,6 +181,10 @@
 //! retried. Its outbox is freed, unless the log is shared. Attempts to resume it are left undecided (R10),
 //! unless its client caused the end.
 //!
+//! A hub that is restored from a checkpoint is charged no more than it was when it wrote that checkpoint. State
+//! that a restore would make larger is charged at the larger size all along. Records after the checkpoint may
+//! add to this, within the allowances of R14.
+//!
 //! Pending requests and replies are limited per socket. At the limit, the gateway stops reading from the
 //! socket.
 //!

@@ -58,6 +58,7 @@ mod recovery;
 mod refused_request_list;
 mod requests;
 pub mod rest;
+mod restarts;
 mod rewind;
 mod saved;
 mod shutdown;

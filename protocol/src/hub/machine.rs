@@ -328,7 +328,9 @@ impl Hub {
             }
             has_applied |= self.scheduler.bulk.is_none();
         }
-        self.effects.deliver_burst(&self.sessions);
+        if !self.is_replaying() {
+            self.effects.deliver_burst(&self.sessions);
+        }
         if has_applied {
             self.state_charge.set(self.state.application_bytes());
             self.shared.update_charges(&self.state, &self.proposer);
@@ -369,31 +371,44 @@ impl Hub {
         };
         self.sessions
             .add_steps(steps_left - steps_after_search + RECORD_STEPS);
-        let next = self.scheduler.peek();
-        let is_burst_continued = next.is_some_and(|next| is_same_burst(&record, next));
-        if is_burst_continued {
-            self.open_burst(&record);
+        if let Some(burst) = &self.effects.burst
+            && !burst.is_continued_by(offset, &record)
+        {
+            self.effects.deliver_burst(&self.sessions);
+        }
+        if self.effects.burst.is_none() && self.may_start_burst(offset, &record) {
+            self.effects.burst = OpenBurst::new(&record, &self.sessions);
         }
         if !self.state.is_validated(offset) {
             self.fold_record(now, offset, record, recipients);
         }
         if let Some(burst) = &self.effects.burst
-            && (!is_burst_continued || burst.messages.is_full())
+            && (burst.messages.is_full() || self.sessions.is_covered_end(offset))
         {
             self.effects.deliver_burst(&self.sessions);
         }
         true
     }
 
-    /// Starts a burst with `record`, unless one is open. Does nothing while members must be treated one by one:
-    /// when the checkpoint covers only some of them, or when deliveries are traced.
-    fn open_burst(&mut self, record: &Record) {
-        if self.effects.burst.is_none()
-            && !self.sessions.is_catching_up()
-            && self.observer.is_none()
-        {
-            self.effects.burst = OpenBurst::new(record, &self.sessions);
+    /// Returns true if the next record may be in one burst with the one at `offset`. Returns false while deliveries are
+    /// traced, because members must then be treated one by one.
+    fn may_start_burst(&self, offset: Offset, record: &Record) -> bool {
+        if self.observer.is_some() && self.role.is_live() {
+            return false;
         }
+        match self.scheduler.peek() {
+            Some((next_offset, next)) => {
+                next_offset.0 == offset.0 + 1 && is_same_burst(record, next)
+            }
+            None => self.is_replaying(),
+        }
+    }
+
+    /// Returns true until the hub has applied the records that the log had at the restore. Until then, its outboxes may
+    /// lack the newest messages.
+    pub fn is_replaying(&self) -> bool {
+        let next = self.state.applied().map_or(0, |applied| applied.0 + 1);
+        next < self.scheduler.replay_end.0 && !self.role.is_live()
     }
 
     /// Validates and applies one record, and lets the live side react. A bulk record, which changes many

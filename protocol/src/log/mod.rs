@@ -51,9 +51,10 @@ pub use checkpoint::{
     REVOCATIONS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, Removals,
     RequestKind, RequestPage, RequestRange, RequestsCheckpoint, Resignation, RetainedLogCheckpoint,
     RevocationsCheckpoint, RulesCheckpoint, SequenceIdGenerator, SessionCheckpoint, Start,
-    SubscriptionCheckpoint, SubscriptionCounts, SubscriptionDefinition, SubscriptionsCheckpoint,
-    TokenCheckpoint, TombstoneCheckpoint, Worker, chunk_of, decode_history_page, decode_requests,
-    decode_revocations, encode_history_page, encode_requests, encode_revocations,
+    StoredRun, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionDefinition,
+    SubscriptionsCheckpoint, TokenCheckpoint, TombstoneCheckpoint, Worker, chunk_of,
+    decode_history_page, decode_requests, decode_revocations, encode_history_page, encode_requests,
+    encode_revocations,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::{ClockOffset, HubTime};

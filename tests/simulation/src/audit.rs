@@ -75,7 +75,7 @@ impl World {
         }
     }
 
-    /// Checks a hub's totals, and that its audit balances. Unless the hub is in the middle of a replay or a record,
+    /// Checks a hub's totals and, after its replay, that its audit balances. If the hub is live and between records,
     /// also compares its counts with the oracle's.
     pub(crate) fn audit(&mut self, at: HubLocation) {
         let Some(hub) = self.nodes[at].hub() else {
@@ -86,6 +86,10 @@ impl World {
         if totals != recount {
             let what = format!("{at} has {totals:?}, and a recount finds {recount:?}");
             return self.fail(Failure::Imbalance(what));
+        }
+        if hub.is_replaying() {
+            // It may owe its sessions an open burst.
+            return;
         }
         let mut counts = DeliveryCounts::default();
         let mut cursor = Some(0);

@@ -33,6 +33,8 @@ pub struct Scheduler {
     pub bulk: Option<Box<BulkApply>>,
     /// The work limit of one batch, in steps.
     pub steps_max: usize,
+    /// The offset after the log's last record when the hub was restored.
+    pub replay_end: Offset,
 }
 
 impl Default for Scheduler {
@@ -42,6 +44,7 @@ impl Default for Scheduler {
             search: None,
             bulk: None,
             steps_max: FOLD_STEPS_MAX,
+            replay_end: Offset(0),
         }
     }
 }
@@ -57,9 +60,9 @@ impl Scheduler {
         self.pending.is_empty() && self.bulk.is_none()
     }
 
-    /// Returns the first waiting record.
-    pub fn peek(&self) -> Option<&Record> {
-        self.pending.front().map(|(_, record)| &**record)
+    /// Returns the first waiting record, with its offset.
+    pub fn peek(&self) -> Option<&(Offset, Arc<Record>)> {
+        self.pending.front()
     }
 
     /// Dequeues the next record, with the sessions that it selects. The list is empty if the record does not

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use super::machine::Hub;
 use super::state::session::Session;
-use crate::log::{ChunkCheckpoint, HubCheckpoint, Offset};
+use crate::log::{ChunkCheckpoint, HubCheckpoint, MessageRef, Offset};
 use crate::session::SharedMessage;
 
 impl Hub {
@@ -67,29 +67,34 @@ impl Hub {
     }
 
     /// Returns the messages up to offset `up_to` that a chunk's checkpoint refers to: those that its reliable
-    /// sessions have not acknowledged, and their stored responses to invocations. A message that several
-    /// sessions need appears once for each. Joined messages are included whatever their offset, because the log
-    /// does not have them.
-    fn needed_messages(&self, chunk: u16, up_to: Option<Offset>) -> Vec<Arc<SharedMessage>> {
+    /// sessions have not acknowledged, and their stored responses to invocations. Joined messages are included
+    /// whatever their offset, because the log does not have them.
+    ///
+    /// A message that several sessions need may appear once for each. But a run of a burst is left out if `seen_runs`
+    /// has its first message and its followers, and is added there otherwise.
+    fn needed_messages(
+        &self,
+        chunk: u16,
+        up_to: Option<Offset>,
+        seen_runs: &mut BTreeSet<(MessageRef, u8)>,
+    ) -> Vec<Arc<SharedMessage>> {
+        let is_old = |message: &&Arc<SharedMessage>| {
+            let place = message.message_ref();
+            Some(place.offset) <= up_to || place.is_joined()
+        };
         let mut needed = Vec::new();
         for session in self
             .sessions_of(chunk)
             .filter(|session| session.identity.subprotocol.is_reliable())
         {
             let outbox = session.outbox.lock();
-            let messages = outbox.unacknowledged().map(|(_, message)| message);
-            let responses = session.features.messages();
-            let is_old = |message: &&Arc<SharedMessage>| {
-                let place = message.message_ref();
-                Some(place.offset) <= up_to || place.is_joined()
-            };
             // A rewind puts old messages behind newer ones, so the whole outbox must be searched.
-            needed.extend(
-                messages
-                    .filter(is_old)
-                    .chain(responses.take_while(is_old))
-                    .cloned(),
-            );
+            for (run, messages) in outbox.unacknowledged_runs() {
+                if run.followers == 0 || seen_runs.insert((run.first, run.followers)) {
+                    needed.extend(messages.iter().take_while(is_old).cloned());
+                }
+            }
+            needed.extend(session.features.messages().take_while(is_old).cloned());
         }
         needed
     }
@@ -117,11 +122,12 @@ impl Hub {
     /// Returns true if the hub's whole state reflects the same offset. That is not so in these cases:
     ///
     /// * After a restore, some chunks were saved at an offset that the fold has not reached again yet.
-    /// * A bulk record is partly applied.
+    /// * A bulk record is partly applied, or a replay has left a burst open.
     /// * History buffers still hold messages that must be pruned before the next record.
     fn is_at_single_offset(&self) -> bool {
         !self.sessions.is_catching_up()
             && self.scheduler.bulk.is_none()
+            && self.effects.burst.is_none()
             && !self.state.needs_pruning()
     }
 }

@@ -8,6 +8,10 @@
 //! Each part of a checkpoint covers an offset: that of the last record that it includes. The hub folds the
 //! log after the offset covered by the hub part, the state that belongs to no session. A chunk may cover a
 //! later offset, and its sessions then skip the records that it already includes.
+//!
+//! A restore must need no more memory than the hub did (R9). A decoded chunk can be many times larger than its
+//! sessions, so there is only one at a time: the first stage decodes each to learn which messages it needs, and
+//! the last stage decodes it again. Messages that are in one stored run are put into one burst again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,22 +32,33 @@ use crate::hub::state::context::Change;
 use crate::hub::state::table::Coverage;
 use crate::log::{
     BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint,
-    MessageRef, Offset, Record, SessionCheckpoint, Time,
+    MessageRef, Offset, Record, SessionCheckpoint, StoredRun, Time,
 };
-use crate::session::{MemoryBudget, SharedMessage};
+use crate::session::{Burst, MemoryBudget, SharedMessage};
 
 /// The first stage of a restore: collects the parts of a hub's checkpoint.
 #[derive(Debug, Default)]
 pub struct CheckpointLoader {
     /// The hub part, with the offset of the last record that it includes.
     hub: Option<(Offset, HubCheckpoint)>,
-    /// The chunks by number, each with the offset of the last record that it includes.
-    chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
+    /// The encoded chunks by number, each with the offset of the last record that it includes.
+    chunks: BTreeMap<u16, (Offset, Bytes)>,
+    /// The messages that the chunks refer to.
+    needs: BTreeMap<MessageRef, Need>,
     /// The encoded messages that the checkpoint has copied from the log.
     messages: BTreeMap<MessageRef, Bytes>,
     pages: StoredPages,
     /// The list of the loaded parts, which tells the checkpointer what is already stored.
     stored: Inventory,
+}
+
+/// What the sessions that refer to a message say about it.
+#[derive(Debug, Clone, Copy, Default)]
+struct Need {
+    /// The most messages that follow it in a run.
+    followers: u8,
+    /// True if it had a revision when it was delivered.
+    has_revision: bool,
 }
 
 /// The second stage of a restore: reads the log to rebuild the messages that the sessions need.
@@ -83,8 +98,10 @@ impl CheckpointLoader {
                 if let Some(stored) = self.stored.chunks.get_mut(usize::from(chunk)) {
                     *stored = StoredChunk::from_bytes(&bytes);
                 }
-                self.chunks
-                    .insert(chunk, (covered_offset, ChunkCheckpoint::decode(bytes)?));
+                for session in ChunkCheckpoint::decode(bytes.clone())?.sessions {
+                    self.add_needs(&session);
+                }
+                self.chunks.insert(chunk, (covered_offset, bytes));
             }
             key @ (CheckpointKey::Requests(_)
             | CheckpointKey::History(_)
@@ -103,6 +120,31 @@ impl CheckpointLoader {
             }
         }
         Ok(())
+    }
+
+    /// Notes a session's unacknowledged messages, and the bodies of its responses to invocations.
+    fn add_needs(&mut self, session: &SessionCheckpoint) {
+        for (index, run) in session.unacknowledged.iter().enumerate() {
+            let has_revision = session.has_revision.get(index) == Some(&true);
+            self.add_run(run, has_revision);
+        }
+        for body in session.responses.iter().filter_map(|(_, body)| *body) {
+            self.needs.entry(body).or_default();
+        }
+    }
+
+    fn add_run(&mut self, run: &StoredRun, has_revision: bool) {
+        for index in 0..=run.followers {
+            let (_, message_ref) = run.message(index.into());
+            let need = self.needs.entry(message_ref).or_default();
+            need.has_revision |= has_revision;
+            let followers = run.followers - index;
+            if need.followers >= followers {
+                // Another run has added the rest, if there is any.
+                return;
+            }
+            need.followers = followers;
+        }
     }
 
     /// Moves to the next stage, once all parts are loaded. `log_end` is the offset after the log's last
@@ -136,20 +178,13 @@ impl CheckpointLoader {
         if self.coverage().max_offset() >= Some(log_end) {
             return Err(CheckpointError::AheadOfLog);
         }
-        let sessions = self.chunks.values().flat_map(|(_, chunk)| &chunk.sessions);
-        let message_refs: Vec<MessageRef> = sessions
-            .clone()
-            .flat_map(SessionCheckpoint::message_refs)
-            .collect();
-        if message_refs
-            .iter()
-            .any(|message_ref| message_ref.offset >= log_end)
-        {
+        let needs = std::mem::take(&mut self.needs);
+        if needs.keys().next_back() >= Some(&MessageRef::at(log_end)) {
             return Err(CheckpointError::AheadOfLog);
         }
-        let hub = Hub::new(config.clone(), boot, Arc::clone(budget));
-        let mut needed = NeededMessages::new(message_refs, &copies, &hub.budget)?;
-        needed.set_revisions(sessions.flat_map(SessionCheckpoint::refs_with_revision));
+        let mut hub = Hub::new(config.clone(), boot, Arc::clone(budget));
+        hub.scheduler.replay_end = log_end;
+        let mut needed = NeededMessages::new(needs, &copies, &hub.budget)?;
         needed.read_pages(&self.pages, &hub.budget);
         Ok(MessageResolver {
             hub,
@@ -238,13 +273,23 @@ impl MessageResolver {
                 "list of requests or history pages",
             ))?;
             hub.state.charge_to(&hub.budget);
+            hub.state_charge.set(hub.state.application_bytes());
         }
         hub.proposer.advance_time(hub.state.time());
-        hub.sessions.set_coverage(parts.coverage());
-        for (chunk, (_, checkpoint)) in parts.chunks {
-            restore_chunk(&mut hub, chunk, checkpoint, &needed);
+        let applied = parts.hub.as_ref().map(|(applied, _)| *applied);
+        let mut coverage = parts.coverage();
+        for message in needed.messages.iter().flatten() {
+            if Some(message.message_ref().offset) > applied {
+                coverage.share(message);
+            }
         }
-        let applied = parts.hub.map(|(applied, _)| applied);
+        hub.sessions.set_coverage(coverage);
+        drop(parts.pages);
+        // A message has only a weak reference to its burst.
+        let _bursts = needed.form_bursts();
+        for (chunk, (_, bytes)) in parts.chunks {
+            restore_chunk(&mut hub, chunk, ChunkCheckpoint::decode(bytes)?, &needed);
+        }
         let mut checkpointer = Checkpointer::new(config, applied, parts.stored);
         checkpointer.saved_sessions = Some(hub.session_count());
         Ok(RestoredHub {
@@ -282,8 +327,8 @@ struct NeededMessages {
     index: BucketIndex,
     /// The message for each reference, once it has been found.
     messages: Vec<Option<Arc<SharedMessage>>>,
-    /// For each reference, true if the message had a revision when it was delivered.
-    has_revision: Vec<bool>,
+    /// What is known about each reference's message.
+    needs: Vec<Need>,
     /// The index of the first message that has not been found.
     first_missing_index: usize,
 }
@@ -292,12 +337,11 @@ impl NeededMessages {
     /// Creates the list of needed messages, and fills in those for which `copies` has the checkpoint's
     /// encoded copy. Fails if such a copy cannot be decoded.
     fn new(
-        mut message_refs: Vec<MessageRef>,
+        needs: BTreeMap<MessageRef, Need>,
         copies: &BTreeMap<MessageRef, Bytes>,
         budget: &Arc<MemoryBudget>,
     ) -> Result<Self, CheckpointError> {
-        message_refs.sort_unstable();
-        message_refs.dedup();
+        let (message_refs, needs): (Vec<_>, Vec<_>) = needs.into_iter().unzip();
         let decode_copy = |message_ref: &MessageRef| {
             let Some(stored) = copies.get(message_ref) else {
                 return Ok(None);
@@ -318,12 +362,11 @@ impl NeededMessages {
             .map(decode_copy)
             .collect::<Result<_, CheckpointError>>()?;
         let index = BucketIndex::new(&message_refs);
-        let has_revision = vec![false; message_refs.len()];
         let mut needed = Self {
             message_refs,
             index,
             messages,
-            has_revision,
+            needs,
             first_missing_index: 0,
         };
         needed.skip_found();
@@ -334,15 +377,6 @@ impl NeededMessages {
         self.message_refs
             .get(self.first_missing_index)
             .map(|message_ref| message_ref.offset)
-    }
-
-    /// Marks these messages as delivered with a revision, so that they are rebuilt with one.
-    fn set_revisions(&mut self, message_refs: impl Iterator<Item = MessageRef>) {
-        for message_ref in message_refs {
-            if let Some(position) = self.position(message_ref) {
-                self.has_revision[position] = true;
-            }
-        }
     }
 
     /// Fills in missing messages from the checkpoint's history pages. A message that a session received
@@ -379,7 +413,7 @@ impl NeededMessages {
                 self.messages[position] = source.build(
                     *message_ref,
                     record.time,
-                    |_| self.has_revision[position],
+                    |_| self.needs[position].has_revision,
                     budget,
                 );
             }
@@ -396,6 +430,23 @@ impl NeededMessages {
         {
             self.first_missing_index += 1;
         }
+    }
+
+    /// Puts the messages that runs connect into bursts. Each is a part of a burst of the hub that wrote the runs, unless
+    /// two boots have written them. All messages must have been found.
+    fn form_bursts(&self) -> Vec<Arc<Burst>> {
+        let mut bursts = Vec::new();
+        let mut open = Burst::default();
+        for (message, need) in self.messages.iter().flatten().zip(&self.needs) {
+            if need.followers == 0 && open.messages().is_empty() {
+                continue;
+            }
+            open.push(Arc::clone(message));
+            if need.followers == 0 || open.is_full() {
+                bursts.push(std::mem::take(&mut open).share());
+            }
+        }
+        bursts
     }
 
     fn get(&self, message_ref: MessageRef) -> Option<Arc<SharedMessage>> {

@@ -33,6 +33,8 @@ pub(super) struct Round {
     copy_up_to: Option<Offset>,
     /// The messages up to `copy_up_to` that the visited chunks need. Each must have a copy.
     needed_messages: BTreeSet<MessageRef>,
+    /// The runs of bursts that the visited chunks have. See `Hub::needed_messages`.
+    seen_runs: BTreeSet<(MessageRef, u8)>,
     /// The needed messages that have yet to be copied.
     to_copy: VecDeque<Arc<SharedMessage>>,
     next_chunk: u16,
@@ -91,6 +93,7 @@ impl Round {
             unwritten_pages: pages,
             copy_up_to,
             needed_messages: BTreeSet::new(),
+            seen_runs: BTreeSet::new(),
             to_copy: VecDeque::new(),
             next_chunk: 0,
             buffer: WriteBuffer::default(),
@@ -194,7 +197,7 @@ impl Round {
         let number = self.next_chunk;
         self.next_chunk += 1;
         let mut must_wait = false;
-        for message in hub.needed_messages(number, self.copy_up_to) {
+        for message in hub.needed_messages(number, self.copy_up_to, &mut self.seen_runs) {
             let message_ref = message.message_ref();
             let has_copy = *stored.messages.entry(message_ref).or_insert(false);
             let is_new = self.needed_messages.insert(message_ref);

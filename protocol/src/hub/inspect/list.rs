@@ -173,6 +173,18 @@ impl Hub {
         totals
     }
 
+    /// Returns what the hub's messages and sessions are charged, in bytes, without replies and pending requests. The
+    /// budget takes a session's changes in steps, and this is exact. Tests compare it across a restore.
+    pub fn recount_charge(&self) -> usize {
+        let mut bytes = self.budget.used_bytes();
+        for session in self.sessions.values() {
+            let outbox = session.outbox.lock();
+            bytes -= outbox.charged_bytes();
+            bytes += outbox.entry_bytes() + session.measure_state();
+        }
+        bytes
+    }
+
     fn client_state(&self, session: &Session, outbox: &Outbox) -> ClientState {
         if session.phase != Phase::Live {
             ClientState::Ending

@@ -120,6 +120,9 @@ impl<'a> ApplyContext<'a> {
         source: MessageSource<'_>,
         part: u32,
     ) -> Option<Arc<SharedMessage>> {
+        if let Some(restored) = self.sessions.restored_message(part) {
+            return Some(restored);
+        }
         let has_history = |group: &GroupName| self.rules().history_rule(group.as_str()).is_some();
         source.build(
             MessageRef {
@@ -157,11 +160,12 @@ impl<'a> ApplyContext<'a> {
         };
         let has_history =
             |group: &GroupName| self.state.rules.history_rule(group.as_str()).is_some();
+        let restored = self.sessions.restored_message(part);
         let Some(outboxes) = self.sessions.group_outboxes(group, excluded) else {
             return;
         };
-        let Some(message) = source.build(message_ref, self.record.time, has_history, self.budget)
-        else {
+        let build = || source.build(message_ref, self.record.time, has_history, self.budget);
+        let Some(message) = restored.or_else(build) else {
             return;
         };
         let Some(burst) = &mut self.effects.burst else {
@@ -324,7 +328,7 @@ impl Effects {
         self.delivered_bytes += message.message_bytes() as u64;
     }
 
-    /// Ends the open burst, if any, and adds it to the outbox of each member of its group but the publisher.
+    /// Ends the open burst, if any, and adds it to the outbox of each uncovered member of its group but the publisher.
     pub fn deliver_burst(&mut self, sessions: &SessionTable) {
         let Some(open) = self.burst.take() else {
             return;
@@ -332,8 +336,13 @@ impl Effects {
         let Some(members) = sessions.groups().get(&open.group) else {
             return;
         };
+        let Some(first) = open.messages.messages().first() else {
+            return;
+        };
+        let offset = first.message_ref().offset;
         let outboxes = members.iter().map(|(key, outbox)| (*key, outbox));
         let outboxes = outboxes.filter(|(key, _)| Some(*key) != open.publisher);
+        let outboxes = outboxes.filter(|(key, _)| !sessions.is_covered(*key, offset));
         let burst = open.messages.share();
         let socket_count = self.fill_outboxes(outboxes, |outbox| outbox.deliver_burst(&burst));
         self.stats.outgoing.add(

@@ -191,8 +191,14 @@ impl Session {
     /// Recomputes the size of the session's state and charges it to the memory budget. Call it after a
     /// change.
     pub fn charge_state(&mut self) {
+        self.charge.set(self.measure_state());
+    }
+
+    /// Returns the approximate size of the session's state, in bytes, without its outbox.
+    #[inline]
+    pub fn measure_state(&self) -> usize {
         let state = self.events.state().map_or(0, |state| state.0.len());
-        let bytes = self.groups.memory_bytes()
+        self.groups.memory_bytes()
             + self.permissions.memory_bytes()
             + self.ack_window.memory_bytes()
             + self.features.memory_bytes()
@@ -206,8 +212,7 @@ impl Session {
                 .user_id
                 .as_ref()
                 .map_or(0, |user_id| user_id.as_str().len())
-            + state;
-        self.charge.set(bytes);
+            + state
     }
 
     /// Returns the approximate memory of the session that this record would open, in bytes, without its
@@ -253,10 +258,13 @@ impl Session {
         let outbox = self.outbox.lock();
         let mut unacknowledged = Vec::new();
         let mut has_revision = Vec::new();
+        let mut message_count = 0;
         if is_reliable {
-            for (id, message) in outbox.unacknowledged() {
-                unacknowledged.push((id, message.message_ref()));
-                has_revision.push(message.message().revision.is_some());
+            for (run, messages) in outbox.unacknowledged_runs() {
+                unacknowledged.push(run);
+                // A change of the rules ends a burst, so its messages agree in this.
+                has_revision.push(messages[0].message().revision.is_some());
+                message_count += messages.len() as u64;
             }
         }
         if !has_revision.contains(&true) {
@@ -266,7 +274,7 @@ impl Session {
             owed,
             ..outbox.counts()
         };
-        let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
+        let omitted = std::mem::take(&mut counts.waiting) - message_count;
         // The checkpoint leaves out some messages of the outbox. The counts must still balance, so these
         // no longer count as waiting. A reliable session omits only expired messages. An unreliable one
         // omits all, and they count as acknowledged.
@@ -351,10 +359,8 @@ impl Session {
             limits,
             request_limits,
             stored.sequence_ids,
-            stored
-                .unacknowledged
-                .iter()
-                .filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
+            &stored.unacknowledged,
+            find,
         );
         let counts = stored.counts;
         let owed = counts.owed;

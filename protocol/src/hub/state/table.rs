@@ -11,7 +11,7 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, DefaultHasher, Hash};
 use std::ops::{Bound, Deref, DerefMut, Index, IndexMut};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use indexmap::IndexMap;
 use slotmap::SlotMap;
@@ -355,6 +355,21 @@ impl SessionTable {
         self.coverage.is_some()
     }
 
+    /// Returns true if the restored checkpoint of a session in the table includes the record at `offset`.
+    #[inline]
+    pub fn is_covered(&self, key: SessionKey, offset: Offset) -> bool {
+        let coverage = self.coverage.as_ref();
+        coverage.is_some_and(|coverage| coverage.offset_of(self[key].chunk) >= Some(offset))
+    }
+
+    /// Returns true if the record at `offset` is the last one that some restored chunk includes. The next record then
+    /// reaches more sessions.
+    #[inline]
+    pub fn is_covered_end(&self, offset: Offset) -> bool {
+        let coverage = self.coverage.as_ref();
+        coverage.is_some_and(|coverage| coverage.ends.contains(&offset))
+    }
+
     /// Adds a session from a checkpoint. `find` looks up each message that `stored` refers to.
     pub fn restore(
         &mut self,
@@ -508,6 +523,14 @@ impl UncoveredSessions<'_> {
         // After the replay no session is covered. Test that first, to avoid the cache miss of reading the
         // session.
         !self.table.is_catching_up() || self.contains_chunk(self.table[key].chunk)
+    }
+
+    /// Returns the record's message number `part`, if covered sessions have it in memory.
+    #[inline]
+    pub fn restored_message(&self, part: u32) -> Option<Arc<SharedMessage>> {
+        let offset = self.offset;
+        let messages = &self.table.coverage.as_ref()?.messages;
+        messages.get(&MessageRef { offset, part })?.upgrade()
     }
 
     /// Returns the keys of all uncovered sessions, in a deterministic order.
@@ -816,7 +839,11 @@ impl DerefMut for SessionMut<'_> {
 pub struct Coverage {
     /// The covered offset per chunk, or `None` if the chunk has no completed checkpoint.
     chunks: Vec<Option<Offset>>,
+    /// The different offsets in `chunks`.
+    ends: BTreeSet<Offset>,
     max_offset: Option<Offset>,
+    /// The restored messages whose records will be replayed, for the sessions that have yet to get them.
+    messages: BTreeMap<MessageRef, Weak<SharedMessage>>,
 }
 
 impl Coverage {
@@ -831,8 +858,16 @@ impl Coverage {
         }
         Self {
             max_offset: chunks.iter().copied().max().flatten(),
+            ends: chunks.iter().copied().flatten().collect(),
             chunks,
+            messages: BTreeMap::new(),
         }
+    }
+
+    /// Lets the replay deliver a restored message, instead of a second copy of it.
+    pub fn share(&mut self, message: &Arc<SharedMessage>) {
+        self.messages
+            .insert(message.message_ref(), Arc::downgrade(message));
     }
 
     /// Returns the highest offset that any chunk covers.

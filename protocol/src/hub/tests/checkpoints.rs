@@ -342,7 +342,7 @@ impl World {
                 .saturating_sub(restored.unacknowledged.len());
             let acked_ids = session.unacknowledged[..acknowledged]
                 .iter()
-                .map(|(id, _)| *id);
+                .map(|run| run.first_id);
             let ids_before = before.get(id.as_str()).map_or(&[][..], Vec::as_slice);
             let highest_acked = self
                 .acknowledged
@@ -374,8 +374,10 @@ fn tombstones(hub: &Hub) -> Vec<TombstoneCheckpoint> {
     tombstones
 }
 
+/// This log has gaps between all offsets, so each run is a single message.
 fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
-    session.unacknowledged.iter().map(|(id, _)| *id).collect()
+    let runs = session.unacknowledged.iter();
+    runs.map(|run| run.first_id).collect()
 }
 
 /// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.

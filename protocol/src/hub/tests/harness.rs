@@ -193,9 +193,11 @@ impl World {
         }
     }
 
-    /// Writes a checkpoint, and boots a new process from that alone, as if the whole log were trimmed.
+    /// Writes a checkpoint, and boots a new process from that alone, as if the whole log were trimmed. Checks that
+    /// the restore charges no more than the hub had.
     pub fn restart_from_checkpoint(&mut self) {
         self.write_checkpoint();
+        self.expect_no_higher_charge(&self.restore(&self.checkpoint).hub);
         self.restart_from_stored_checkpoint();
     }
 

@@ -692,7 +692,7 @@ fn a_restored_outbox_finds_the_message_behind_one_that_was_left_out() {
     world.round_trip(&alice, transaction_with_ids(2, &[("m", "a"), ("n", "b")]));
     let offset = Offset(world.log.len() as u64 - 1);
     let bob = &world.hub.sessions[world.hub.sessions.by_connection_id()["bob"]];
-    let (_, message_ref) = bob.to_checkpoint(0).unacknowledged[1];
+    let message_ref = bob.to_checkpoint(0).unacknowledged[1].first;
     let record = &world.log[offset.0 as usize];
     let source = MessageSource::published_by(&record.body).unwrap();
     let (message, _) = source.message(message_ref.part, record.time).unwrap();

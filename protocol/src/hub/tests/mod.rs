@@ -37,6 +37,7 @@ mod rate_waits;
 mod raw;
 mod requests;
 mod reservations;
+mod restored_memory;
 mod resume_options;
 mod retention;
 mod retries;

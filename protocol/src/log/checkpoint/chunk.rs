@@ -72,9 +72,9 @@ pub struct SessionCheckpoint {
     /// The state that determines the next sequence id.
     #[n(9)]
     pub sequence_ids: SequenceIdGenerator,
-    /// The sequence id and the location in the log of each unacknowledged message, oldest first.
+    /// The unacknowledged messages, oldest first.
     #[cbor(n(10), with = "cbor::deltas")]
-    pub unacknowledged: Vec<(SequenceId, MessageRef)>,
+    pub unacknowledged: Vec<StoredRun>,
     /// Set if the session's end was decided but is not in the log yet.
     #[cbor(n(11), decode_with = "cbor::strict")]
     pub end_reason: Option<EndReason>,
@@ -110,9 +110,9 @@ pub struct SessionCheckpoint {
     /// the body if there is one.
     #[n(20)]
     pub responses: Vec<(u64, Option<MessageRef>)>,
-    /// For each unacknowledged message, true if it is sent with a revision, the offset of its record. Empty
-    /// if no message is. A restore can't derive these flags: they depend on the hub's history rules at the
-    /// time of delivery, which may have changed since.
+    /// For each run in `unacknowledged`, true if its messages are sent with a revision, the offset of their
+    /// record. Empty if no message is. A restore can't derive these flags: they depend on the hub's history rules
+    /// at the time of delivery, which may have changed since.
     #[n(21)]
     pub has_revision: Vec<bool>,
     /// The outcomes of the session's joins and publishes in groups with history.
@@ -143,21 +143,6 @@ pub struct SessionCheckpoint {
 }
 
 impl SessionCheckpoint {
-    /// Iterates over the locations of the messages that a restore must find: unacknowledged ones, and the
-    /// bodies of the responses to invocations.
-    pub fn message_refs(&self) -> impl Iterator<Item = MessageRef> {
-        let unacknowledged = self.unacknowledged.iter().map(|(_, message)| *message);
-        unacknowledged.chain(self.responses.iter().filter_map(|(_, body)| *body))
-    }
-
-    /// Iterates over the unacknowledged messages that have a revision.
-    pub fn refs_with_revision(&self) -> impl Iterator<Item = MessageRef> {
-        let messages = self.unacknowledged.iter().zip(&self.has_revision);
-        messages
-            .filter(|(_, has_revision)| **has_revision)
-            .map(|((_, message), _)| *message)
-    }
-
     /// Checks that the fields are consistent with each other.
     fn validate(&self) -> Result<(), CheckpointError> {
         let ack_entries = self.executed_acks.len() + self.older_acks.ranges.len();
@@ -167,9 +152,9 @@ impl SessionCheckpoint {
         if ![0, self.unacknowledged.len()].contains(&self.has_revision.len()) {
             return Err(CheckpointError::Invalid("list of messages"));
         }
-        let ids = self.unacknowledged.iter().map(|(id, _)| *id);
-        let is_ascending = ids.clone().is_sorted_by(|id, next| id < next);
-        if !is_ascending || ids.max() > Some(self.sequence_ids.last) {
+        let runs = &self.unacknowledged;
+        let is_ascending = runs.is_sorted_by(|run, next| run.last_id() < next.first_id);
+        if !is_ascending || runs.last().map(StoredRun::last_id) > Some(self.sequence_ids.last) {
             return Err(CheckpointError::Invalid("sequence id"));
         }
         // A session has fewer than 2^53 messages (R2). Larger counts could overflow.
@@ -184,6 +169,47 @@ impl SessionCheckpoint {
             return Err(CheckpointError::Invalid("count of messages"));
         }
         Ok(())
+    }
+}
+
+/// One unacknowledged message, or several of one burst. Their sequence ids are consecutive, and so are the offsets of
+/// their records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredRun {
+    /// The sequence id of the first message.
+    pub first_id: SequenceId,
+    /// The location in the log of the first message.
+    pub first: MessageRef,
+    /// The number of messages after the first.
+    pub followers: u8,
+}
+
+impl StoredRun {
+    /// Returns the run of one message.
+    pub fn single(id: SequenceId, message_ref: MessageRef) -> Self {
+        Self {
+            first_id: id,
+            first: message_ref,
+            followers: 0,
+        }
+    }
+
+    /// Returns the number of messages.
+    pub fn message_count(&self) -> usize {
+        usize::from(self.followers) + 1
+    }
+
+    /// Returns the sequence id and the location of the message at `index`.
+    pub fn message(&self, index: usize) -> (SequenceId, MessageRef) {
+        let message_ref = MessageRef {
+            offset: Offset(self.first.offset.0 + index as u64),
+            ..self.first
+        };
+        (self.first_id + index as u64, message_ref)
+    }
+
+    fn last_id(&self) -> SequenceId {
+        self.first_id + u64::from(self.followers)
     }
 }
 
@@ -247,17 +273,26 @@ impl ChunkCheckpoint {
     }
 }
 
-impl cbor::deltas::Row<3> for (SequenceId, MessageRef) {
+/// The third number has the index in the record in its low 32 bits, and the followers above them. So a single message
+/// takes no byte for those.
+impl cbor::deltas::Row<3> for StoredRun {
     fn to_row(&self) -> [u64; 3] {
-        let (sequence_id, message) = *self;
-        [sequence_id, message.offset.0, message.part.into()]
+        let rest = u64::from(self.followers) << u32::BITS | u64::from(self.first.part);
+        [self.first_id, self.first.offset.0, rest]
     }
 
-    fn from_row([sequence_id, offset, part]: [u64; 3]) -> Option<Self> {
-        let message = MessageRef {
+    fn from_row([first_id, offset, rest]: [u64; 3]) -> Option<Self> {
+        let followers = u8::try_from(rest >> u32::BITS).ok()?;
+        // The last message's id and offset must exist too.
+        first_id.max(offset).checked_add(followers.into())?;
+        let first = MessageRef {
             offset: Offset(offset),
-            part: part.try_into().ok()?,
+            part: rest as u32,
         };
-        Some((sequence_id, message))
+        Some(Self {
+            first_id,
+            first,
+            followers,
+        })
     }
 }

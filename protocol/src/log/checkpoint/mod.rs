@@ -15,9 +15,9 @@
 //! ```
 //!
 //! A part covers an offset if it reflects all records up to that offset. A session never changes its chunk.
-//! A chunk refers to its sessions' unacknowledged messages by record offset and index within the record. The
-//! messages themselves stay in the log. A message that a session still needs is copied to a `message/` key
-//! before its record is trimmed.
+//! A chunk refers to its sessions' unacknowledged messages by record offset and index within the record, and to
+//! those of a burst by the first one and their number. The messages themselves stay in the log. A message that
+//! a session still needs is copied to a `message/` key before its record is trimmed.
 //!
 //! Each part is one byte with the format version, followed by CBOR. Decoding fails on an unknown
 //! version, an unknown enum value or inconsistent data, because a partly restored session would assign
@@ -41,7 +41,9 @@ mod tokens;
 mod tombstones;
 
 pub use audit::{DeliveryCounts, PublishCounts};
-pub use chunk::{AccessListCheckpoint, ChunkCheckpoint, SequenceIdGenerator, SessionCheckpoint};
+pub use chunk::{
+    AccessListCheckpoint, ChunkCheckpoint, SequenceIdGenerator, SessionCheckpoint, StoredRun,
+};
 pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
 pub use history::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, PartialSendsCheckpoint,

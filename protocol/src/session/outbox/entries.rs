@@ -246,11 +246,22 @@ impl Entries {
             .flat_map(|run| (run.first_id..).zip(run.messages()))
     }
 
-    /// Iterates over the messages that this queue keeps in memory. They include the acknowledged part of a burst.
-    pub fn held_messages(&self) -> impl Iterator<Item = &Arc<SharedMessage>> {
-        self.runs.iter().flat_map(|run| match &run.content {
-            RunContent::Expired | RunContent::Single(_) => run.messages(),
-            RunContent::Range(burst, _) => burst.messages(),
+    /// Like `messages`, a run at a time. Each comes with its first id, and none is empty.
+    pub fn runs(&self) -> impl Iterator<Item = (SequenceId, &[Arc<SharedMessage>])> {
+        let runs = self.runs.iter().map(|run| (run.first_id, run.messages()));
+        runs.filter(|(_, messages)| !messages.is_empty())
+    }
+
+    /// Iterates over the messages that this queue keeps in memory, each with its number of holders. They include the
+    /// acknowledged part of a burst.
+    pub fn held_messages(&self) -> impl Iterator<Item = (&Arc<SharedMessage>, usize)> {
+        self.runs.iter().flat_map(|run| {
+            let (messages, burst) = match &run.content {
+                RunContent::Expired | RunContent::Single(_) => (run.messages(), None),
+                RunContent::Range(burst, _) => (burst.messages(), Some(burst)),
+            };
+            let messages = messages.iter();
+            messages.map(move |message| (message, message.holder_count(burst)))
         })
     }
 }

@@ -45,7 +45,7 @@ use parking_lot::Mutex;
 use super::{
     AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Urgency, Usage,
 };
-use crate::log::SequenceIdGenerator;
+use crate::log::{MessageRef, SequenceIdGenerator, StoredRun};
 use crate::wire::{SequenceId, Subprotocol};
 use counts::Departures;
 use entries::{Entries, Removed};
@@ -162,23 +162,52 @@ impl Outbox {
     }
 
     /// Restores an outbox from a checkpoint, with no socket attached. `unacknowledged` is ordered oldest
-    /// first.
+    /// first, and `find` returns its messages. A run takes one entry if its messages are in one shared [`Burst`].
     pub fn restore(
         subprotocol: Subprotocol,
         limits: OutboxLimits,
         request_limits: RequestLimits,
         ids: SequenceIdGenerator,
-        unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
+        unacknowledged: &[StoredRun],
+        find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
     ) -> Self {
         let mut outbox = Self::new(subprotocol, limits, request_limits);
         outbox.ids = ids;
-        for (id, message) in unacknowledged {
-            let content_bytes = message.content_bytes();
-            outbox.entries.push(id, message);
-            outbox.on_added(1, content_bytes);
+        for run in unacknowledged {
+            let mut index = 0;
+            while index < run.message_count() {
+                let (id, message_ref) = run.message(index);
+                index += match find(message_ref) {
+                    Some(message) => outbox.restore_from(id, message, run.message_count() - index),
+                    None => 1,
+                };
+            }
         }
         outbox.delivery_count = outbox.entries.len() as u64;
         outbox
+    }
+
+    /// Queues `message` and those that follow it in its burst, at most `count_max` in all. Returns their number.
+    fn restore_from(
+        &mut self,
+        id: SequenceId,
+        message: Arc<SharedMessage>,
+        count_max: usize,
+    ) -> usize {
+        if count_max > 1
+            && let Some((burst, start)) = message.place_in_burst()
+        {
+            let range = start..burst.messages().len().min(start + count_max);
+            let messages = &burst.messages()[range.clone()];
+            let content_bytes = messages.iter().map(|message| message.content_bytes()).sum();
+            self.entries.push_range(id, &burst, range);
+            self.on_added(messages.len(), content_bytes);
+            return messages.len();
+        }
+        let content_bytes = message.content_bytes();
+        self.entries.push(id, message);
+        self.on_added(1, content_bytes);
+        1
     }
 
     /// Charges the outbox's memory to `budget` from now on.
@@ -197,6 +226,16 @@ impl Outbox {
     /// Returns the memory of the entry buffer and the fixed cost of pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
         self.entries.memory_bytes() + self.requests * REQUEST_BYTES
+    }
+
+    /// Returns the memory of the entry buffer, in bytes.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        self.entries.memory_bytes()
+    }
+
+    /// Returns what the outbox itself is charged, in bytes. Its messages are charged apart.
+    pub(crate) fn charged_bytes(&self) -> usize {
+        self.charge.bytes()
     }
 
     /// Sets the tracker that notifies the hub when the ack floor needs to be written to the log.
@@ -296,6 +335,21 @@ impl Outbox {
         self.entries.messages()
     }
 
+    /// Like `unacknowledged`, a run at a time. Each comes as a checkpoint stores it, and with its messages.
+    pub fn unacknowledged_runs(&self) -> impl Iterator<Item = (StoredRun, &[Arc<SharedMessage>])> {
+        self.count_walk();
+        self.entries.runs().map(|(first_id, messages)| {
+            let followers = messages.len() - 1;
+            let run = StoredRun {
+                first_id,
+                first: messages[0].message_ref(),
+                followers: followers as u8,
+            };
+            debug_assert_eq!(run.message(followers).1, messages[followers].message_ref());
+            (run, messages)
+        })
+    }
+
     /// Returns the oldest unacknowledged message and its id.
     pub fn first_unacknowledged(&self) -> Option<(SequenceId, &Arc<SharedMessage>)> {
         self.entries.messages().next()
@@ -382,8 +436,7 @@ impl Outbox {
         } else {
             1
         };
-        for message in self.entries.held_messages() {
-            let holders = message.holder_count();
+        for (message, holders) in self.entries.held_messages() {
             let bytes = (message.message_bytes() + message.encoded_bytes()).div_ceil(holders);
             usage += Usage {
                 bytes,

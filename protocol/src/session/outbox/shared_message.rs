@@ -26,7 +26,7 @@ pub struct SharedMessage {
     raw: OnceLock<SharedBody>,
     /// Set once a socket with compression needs a deflated body.
     deflated: OnceLock<Box<DeflatedBodies>>,
-    /// The burst that the message is part of, if any.
+    /// The first burst that the message was part of, if any.
     burst: OnceLock<Weak<Burst>>,
     budget: Arc<MemoryBudget>,
 }
@@ -66,11 +66,24 @@ impl SharedMessage {
         )
     }
 
-    /// Returns the number of references that keep the message in memory, directly or through its burst.
-    pub(super) fn holder_count(self: &Arc<Self>) -> usize {
-        let burst_holders = self.burst.get().map_or(0, Weak::strong_count);
+    /// Returns the number of references that keep the message in memory, directly or through its burst. `through` is
+    /// the caller's burst, if any. A replay may put a restored message into a second burst, and the holders of the other
+    /// one then count as one.
+    pub(super) fn holder_count(self: &Arc<Self>, through: Option<&Arc<Burst>>) -> usize {
+        let burst_holders = match through {
+            Some(burst) => Arc::strong_count(burst),
+            None => self.burst.get().map_or(0, Weak::strong_count),
+        };
         // The burst's own reference stands for its first holder.
         Arc::strong_count(self) + burst_holders.saturating_sub(1)
+    }
+
+    /// Returns the burst that the message is part of, if any, and the message's index in it.
+    pub(super) fn place_in_burst(&self) -> Option<(Arc<Burst>, usize)> {
+        let burst = self.burst.get()?.upgrade()?;
+        let messages = &burst.messages;
+        let index = messages.binary_search_by_key(&self.message_ref, |message| message.message_ref);
+        Some((burst, index.ok()?))
     }
 
     /// Returns the message's location in the log.
@@ -177,8 +190,8 @@ pub const BURST_MESSAGES_MAX: usize = 128;
 /// message is acknowledged, so it can hold about this much more than it counts.
 pub const BURST_BYTES_MAX: usize = 64 * 1024;
 
-/// Consecutive messages that all of their receivers share. None of them may have a time-to-live, because they are
-/// only freed together.
+/// Messages that all of their receivers share. Their records have consecutive offsets, so that a checkpoint need not
+/// list them. None of them may have a time-to-live, because they are only freed together.
 #[derive(Debug, Default)]
 pub struct Burst {
     messages: Vec<Arc<SharedMessage>>,

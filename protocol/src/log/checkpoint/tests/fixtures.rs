@@ -531,7 +531,10 @@ fn session() -> SessionCheckpoint {
             deliveries: 8,
             payload_bytes: 300,
         },
-        unacknowledged: vec![(8, MessageRef::at(Offset(1_000))), (9, place(1_001))],
+        unacknowledged: vec![
+            StoredRun::single(8, MessageRef::at(Offset(1_000))),
+            StoredRun::single(9, place(1_001)),
+        ],
         end_reason: Some(EndReason::Evicted),
         state: Some(HandlerState(Bytes::from_static(b"state"))),
         boot_count: 2,

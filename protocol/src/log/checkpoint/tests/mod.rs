@@ -149,14 +149,16 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                 let (state, custom_subprotocol, boots) = handler_fields;
                 let mut last = 0;
                 let unacknowledged = messages.into_iter().map(|(step, offset, part)| {
-                    last += step;
-                    (
-                        last,
-                        MessageRef {
+                    let run = StoredRun {
+                        first_id: last + step,
+                        first: MessageRef {
                             offset: Offset(offset),
                             part,
                         },
-                    )
+                        followers: (!offset).min(step % 3) as u8,
+                    };
+                    last = run.first_id + u64::from(run.followers);
+                    run
                 });
                 let unacknowledged: Vec<_> = unacknowledged.collect();
                 let executed = ack_ids.into_iter().map(|(ack_id, group_number)| {
@@ -459,7 +461,7 @@ fn an_unknown_version_is_rejected() {
 #[test]
 fn inconsistent_checkpoints_are_rejected() {
     type Change = fn(&mut SessionCheckpoint);
-    let cases: [(Change, &str); 10] = [
+    let cases: [(Change, &str); 12] = [
         (|session| session.ack_window_size = 1, "ack window"),
         (|session| session.ack_window_size = 3, "ack window"),
         (|session| session.older_acks.count = 299, "ack window"),
@@ -477,7 +479,18 @@ fn inconsistent_checkpoints_are_rejected() {
             "list of messages",
         ),
         (|session| session.sequence_ids.last = 8, "sequence id"),
-        (|session| session.unacknowledged[0].0 = 9, "sequence id"),
+        (
+            |session| session.unacknowledged[0].first_id = 9,
+            "sequence id",
+        ),
+        (
+            |session| session.unacknowledged[0].followers = 1,
+            "sequence id",
+        ),
+        (
+            |session| session.unacknowledged[1].followers = 255,
+            "sequence id",
+        ),
         (
             |session| session.counts.expired = 1 << 53,
             "count of messages",
@@ -550,7 +563,9 @@ fn an_unacknowledged_message_takes_a_few_bytes() {
     session.sequence_ids.last = u64::MAX;
     for n in 0..1_000 {
         let message = MessageRef::at(Offset((1 << 40) + 2 * n));
-        session.unacknowledged.push((100_000 + n, message));
+        session
+            .unacknowledged
+            .push(StoredRun::single(100_000 + n, message));
     }
     assert!(chunk.encode().len() < bytes_before + 3_100);
 }
