@@ -71,6 +71,7 @@ paths! {
     PrunedMessageErased = "pruned message of history erased",
     Restored = "hub restored from a checkpoint",
     RestoredWithinRound = "chunk restored from an unfinished round",
+    RestoredMemoryCompared = "memory compared with that of a restored hub",
     JoinedCopyRestored = "joined parts restored from their copy",
     CopyRestored = "message restored from its copy",
     // Sessions.

@@ -69,6 +69,7 @@ mod publisher;
 mod random;
 mod raw;
 mod recorder;
+mod restored_memory;
 mod retention;
 mod rules;
 mod socket;
@@ -117,6 +118,8 @@ pub enum Failure {
     Unreadable(String),
     /// A hub could not be restored from its checkpoints and log.
     Unrestorable(String),
+    /// A hub that is restored after a clean stop is charged more memory than before.
+    RestoredMemory(String),
     /// An event handler received a wrong call or notification, or missed a required one.
     Handlers(String),
     /// A guarantee about time was violated.
@@ -153,6 +156,7 @@ impl fmt::Display for Failure {
             Self::Panicked(what) => write!(f, "panicked: {what}"),
             Self::Unreadable(what) => write!(f, "a record can't be read back: {what}"),
             Self::Unrestorable(what) => write!(f, "a hub can't be restored: {what}"),
+            Self::RestoredMemory(what) => write!(f, "a start needs more memory: {what}"),
             Self::Handlers(what) => write!(f, "event handlers: {what}"),
             Self::Clock(what) => write!(f, "a time limit was violated: {what}"),
             Self::FoldsDiffer(what) => write!(f, "folds differ: {what}"),

@@ -230,6 +230,9 @@ impl World {
             .hubs
             .iter()
             .all(|hub| hub.task.as_ref().is_none_or(has_ended));
+        if is_done {
+            self.check_restored_memory(node);
+        }
         if (is_done && !self.profile.is_cluster) || self.now_ms() - since_ms > DRAIN_TIMEOUT_MS {
             return self.end_process(node);
         }
