@@ -54,6 +54,7 @@ enum Command {
     #[command(alias = "accepts")]
     Accept(command::accept::AcceptArgs),
     Memory(command::memory::MemoryArgs),
+    Restart(command::restart::RestartArgs),
     ExactlyOnce(command::exactly_once::ExactlyOnceArgs),
     Subscriptions(command::subscriptions::SubscriptionsArgs),
     Ordered(command::ordered::OrderedArgs),
@@ -80,6 +81,7 @@ fn main() -> Result<()> {
         Command::Publish(args) => command::publish::run(&args),
         Command::Accept(args) => command::accept::run(&args),
         Command::Memory(args) => command::memory::run(&args),
+        Command::Restart(args) => command::restart::run(&args),
         Command::ExactlyOnce(args) => command::exactly_once::run(&args),
         Command::Subscriptions(args) => command::subscriptions::run(&args),
         Command::Ordered(args) => command::ordered::run(&args),

@@ -14,5 +14,6 @@ pub mod ordered;
 pub mod page;
 pub mod peers;
 pub mod publish;
+pub mod restart;
 pub mod store;
 pub mod subscriptions;
