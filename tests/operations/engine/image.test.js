@@ -2,10 +2,14 @@
  * The image and the single gateway's compose file on a real engine. Run it with `tests/run --only containers`.
  */
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { readFile, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 
+import { clientUrl } from "../../support/js/client.js";
+import { IS_FULL_SIZE } from "../../support/js/deployment.js";
+import { JsonClient } from "../../support/js/json_client.js";
 import { page } from "../../support/js/pages.js";
 import { callRest, serviceOf } from "../../support/js/service.js";
 import { until } from "../../support/js/waiting.js";
@@ -16,6 +20,7 @@ import { IMAGE_NAME, Podman } from "../support/podman.js";
 import { needs } from "../support/programs.js";
 
 const PUBLISHED = { address: "127.0.0.1", endpoint: "http://127.0.0.1:7080" };
+const BURST_MESSAGES = 100;
 
 /** Waits until the container serves its published port, and then runs the image's health check. */
 async function ready(podman, name) {
@@ -32,6 +37,46 @@ async function stateOf(podman, name) {
   return JSON.parse(
     await podman.run("inspect", "--format", "{{json .State}}", name),
   );
+}
+
+async function peakMemory(podman, name) {
+  const { Pid } = await stateOf(podman, name);
+  const status = await readFile(`/proc/${Pid}/status`, "utf8");
+  return /VmHWM:\s*(.*)/.exec(status)[1];
+}
+
+/** Adds up the series of a metric. */
+function sumOf(metrics, name) {
+  const series = new RegExp(`^${name}(?:\\{.*\\})? (\\S+)$`, "gm");
+  let sum = 0;
+  for (const [, value] of metrics.matchAll(series)) sum += Number(value);
+  return sum;
+}
+
+/** Publishes messages of 128 bytes to the group `room`, `BURST_MESSAGES` at a time. */
+async function publishBursts(t, bursts) {
+  const token = { userId: "publisher", roles: ["webpubsub.sendToGroup"] };
+  const url = await clientUrl(PUBLISHED.endpoint, token);
+  const publisher = await JsonClient.connect(t, url);
+  const data = "x".repeat(128);
+  const message = {
+    type: "sendToGroup",
+    group: "room",
+    dataType: "text",
+    data,
+  };
+  let ackId = 0;
+  for (let burst = 0; burst < bursts; burst++) {
+    // The frames must arrive together.
+    publisher.socket._socket.cork();
+    for (let index = 0; index < BURST_MESSAGES; index++) {
+      ackId++;
+      publisher.send({ ...message, ackId });
+    }
+    publisher.socket._socket.uncork();
+    const ack = await publisher.ack(ackId);
+    assert.ok(ack.success);
+  }
 }
 
 test("the image", async (t) => {
@@ -158,19 +203,56 @@ test("the image", async (t) => {
           }
           assert.equal(kept, 16, `${hub} keeps 16 MiB ${when}`);
         }
-        const status = await readFile(
-          `/proc/${(await stateOf(podman, "small")).Pid}/status`,
-          "utf8",
-        );
-        t.diagnostic(
-          `peak resident memory ${when}: ${/VmHWM:\s*(.*)/.exec(status)[1]}`,
-        );
+        const peak = await peakMemory(podman, "small");
+        t.diagnostic(`peak resident memory ${when}: ${peak}`);
       };
       await assertFull("before the crash");
 
       await podman.run("restart", "--time", "0", "small");
       await ready(podman, "small");
       await assertFull("after the crash");
+    },
+  );
+
+  await t.test(
+    "a container that holds bursts for absent members starts again with all of them",
+    async (t) => {
+      const { memory, members, bursts } = IS_FULL_SIZE
+        ? { memory: "1g", members: 2000, bursts: 200 }
+        : { memory: "256m", members: 500, bursts: 100 };
+      const options = ["--detach", "--name", "bursts"];
+      options.push("--memory", memory, "--memory-swap", memory);
+      options.push("--publish", "7080:7080", "--publish", "7081:7081");
+      options.push("--env", "ONCEWIRE_ACCESS_KEY");
+      options.push("--env", "ONCEWIRE_SESSION_RETENTION_SECONDS=3600");
+      await podman.run("run", ...options, IMAGE_NAME);
+      await ready(podman, "bursts");
+
+      for (let member = 0; member < members; member++) {
+        const token = { userId: `member${member}`, groups: ["room"] };
+        const url = await clientUrl(PUBLISHED.endpoint, token);
+        const client = await JsonClient.connect(t, url);
+        await client.connected();
+        const closed = once(client.socket, "close");
+        client.socket.terminate();
+        await closed;
+      }
+      await publishBursts(t, bursts);
+
+      async function assertFits(when) {
+        const response = await fetch("http://127.0.0.1:7081/metrics");
+        const metrics = await response.text();
+        const charged = sumOf(metrics, "oncewire_memory_charged_bytes");
+        const peak = await peakMemory(podman, "bursts");
+        t.diagnostic(`${when}: ${charged} bytes charged, a peak of ${peak}`);
+        assert.equal(sumOf(metrics, "oncewire_sessions"), members + 1, when);
+        assert.ok(charged < sumOf(metrics, "oncewire_memory_limit_bytes"));
+      }
+      await assertFits("before the stop");
+      // A clean stop writes a checkpoint.
+      await podman.run("restart", "--time", "600", "bursts");
+      await ready(podman, "bursts");
+      await assertFits("after the start");
     },
   );
 });
