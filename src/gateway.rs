@@ -301,8 +301,8 @@ impl Gateway {
     /// Serves until `shutdown` completes, then drains the sockets and closes the store.
     ///
     /// The gateway becomes ready ([`Gateway::readiness`]) once it has joined its cluster, if it has one, and
-    /// every stored hub is restored or known to be damaged. Until then it serves the hubs that are already
-    /// restored, and responds with 503 for the other hubs and the health check.
+    /// every stored hub that was open is restored or known to be damaged. Until then it serves the hubs that
+    /// are already restored, and responds with 503 for the other hubs and the health check.
     ///
     /// # Errors
     /// Fails if the store cannot list its hubs or cannot be closed cleanly, or if the engine raises a fatal

@@ -47,8 +47,8 @@ const FAILED_STALL_ADVICE: &str = "Stalled by too many dead letters or delayed j
 
 /// The gateway's readiness to accept work. Clones share the state.
 ///
-/// The gateway becomes ready once it has joined its cluster, if any, and every stored hub is serving or known
-/// to be damaged. It stays ready until shutdown starts.
+/// The gateway becomes ready once it has joined its cluster, if any, and every stored hub that was open is
+/// serving or known to be damaged. It stays ready until shutdown starts.
 #[derive(Debug, Clone)]
 pub struct Readiness(Arc<watch::Sender<Stage>>);
 
@@ -109,7 +109,7 @@ impl Health {
 
     /// Returns true if the health check responds with 503.
     pub fn fails(&self) -> bool {
-        // A start refuses a crowd of clients, and `check` looks at every hub.
+        // `check` looks at every hub, which is too slow for the many 503s of a gateway that is starting.
         let is_ready = *self.readiness.0.borrow() == Stage::Ready;
         !is_ready || self.check().code != StatusCode::OK
     }

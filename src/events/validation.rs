@@ -186,11 +186,13 @@ fn is_port(text: &str) -> bool {
 /// One validation.
 type Validation = BoxFuture<'static, Verdict>;
 
+/// The result of one validation request.
 enum Verdict {
     /// The handler allows events with this origin.
     Allowed(HeaderValue),
+    /// The handler allows no events, or the request has failed for another reason than a timeout.
     Refused,
-    /// The request has timed out. That takes no earlier permission away, because the request may only have waited behind
+    /// The request has timed out. An earlier permission stays valid, because the request may only have waited behind
     /// the events of a busy handler.
     Unanswered,
 }
@@ -228,7 +230,7 @@ impl Validator {
     }
 
     /// Returns the `WebHook-Request-Origin` for an event, or `None` if the handler may get no event. That depends on
-    /// the last completed validation:
+    /// the last completed validation. One that times out after a success counts as another success.
     ///
     /// * It succeeded: returns its origin at once. If that was at least `VALIDATION_TTL` ago, also starts a new
     ///   validation in the background, unless one is in flight.

@@ -508,15 +508,15 @@ config_tables! {
         /// A session without a user counts as a user of its own. A user may also join or leave this many
         /// groups per second. Requests above the rate are delayed and stay in order. Unlimited if 0.
         ///
-        /// Danger: if a request would wait more than 10 seconds, or too many requests wait, the session is
-        /// ended with close code 1008. The official clients join all their groups at once when they start a
-        /// new session.
+        /// Danger: if too many requests wait, the session is ended with close code 1008. A session that is not
+        /// extended, such as one of Azure's SDKs, also ends if a request would wait more than 10 seconds. Those
+        /// SDKs join all their groups at once when they start a new session.
         messages_per_second: u64 = 0, range: 0..=1_000_000, reloadable: true;
 
         /// Like `messages_per_second`, but for the size of a user's requests, in bytes.
         ///
         /// Danger: after one message that is much larger than 10 times this value, the next request ends its
-        /// session.
+        /// session, unless that is extended.
         bytes_per_second: u64 = 0, range: 0..=GIB, reloadable: true;
 
         /// Interval between WebSocket pings, in seconds. A socket is dropped after three intervals without a sign

@@ -1,5 +1,6 @@
 //! The leader's work on pages. It copies the extents that keep the log from being trimmed, and deletes the
-//! pages that are no longer in use. It has one operation at a time for the whole hub:
+//! pages that are no longer in use. It also copies extents early if many subscriptions are behind. It has one
+//! operation at a time for the whole hub:
 //!
 //! ```text
 //! seal:            append `Sealed`
@@ -53,7 +54,7 @@ const SHORTAGE_WAIT_MS: u64 = 45_000;
 pub struct Paging {
     operation: Option<Operation>,
     /// The extents that begin before this offset are copied. Usually, the log could be trimmed up to here if there
-    /// were no subscriptions. See `Leader::copy_if_cheaper` for the exception.
+    /// were no subscriptions. `Leader::copy_if_cheaper` raises it further when many subscriptions are behind.
     trimmable: Offset,
     /// True if there may be something to seal, import or copy.
     has_work: bool,
