@@ -3,9 +3,11 @@
 //!
 //! * Renewals go first, then the account with the fewest calls, and then the newest client, because the oldest is
 //!   always about to give up.
-//! * A handler may be so overloaded that clients give up even during their calls. Each such call lowers the limit by one,
-//!   and every second useful call raises it. So about two thirds of the calls are useful, however slow the handler is.
-//! * If the calls of one account or hub hang, the others get the reserve of a [`Pool`].
+//! * A handler may be so overloaded that clients give up even during their calls. A call is useful if it is answered
+//!   before its client leaves, and otherwise wasted. A wasted call usually lowers the limit by one, and every second
+//!   useful call raises it by one. So about two thirds of the calls are useful, however slow the handler is.
+//! * If the calls of one account or hub hang, the others may exceed the limit as far as the rule of a [`Pool`] allows.
+//!   That excess is called the reserve.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,8 +24,9 @@ use tokio::time::{Instant, timeout};
 const CALLS_MAX: usize = 128;
 /// The lowest limit on the calls in flight.
 const CALLS_MIN: usize = 4;
-/// The lowest limit for a handler that may just be always equally slow, which fewer calls would not help. It is low enough
-/// to show if they do.
+/// The lowest limit while the handler's answer time is steady. Such a handler may be slow without being overloaded, and
+/// fewer calls would then only admit fewer clients. If it is overloaded, half of the calls make it answer faster, and the
+/// limit can fall further.
 const CALLS_MIN_IF_STEADY: usize = CALLS_MAX / 2;
 /// The time without a new turn after which the calls in flight count as hanging.
 const STALL: Duration = Duration::from_secs(3);
@@ -42,7 +45,9 @@ struct State {
     accounts: BTreeMap<Account, AccountState>,
     /// The accounts that have a waiter, in the order in which they are served.
     ranking: BTreeMap<Rank, Account>,
+    /// The arrival number of the newest client.
     last_number: u64,
+    /// The time at which a waiter last got a turn within the limit.
     last_turn_at: Instant,
     /// The number of calls that were answered before their clients left.
     useful_calls: u64,
@@ -50,6 +55,7 @@ struct State {
     answer_times: Option<AnswerTimes>,
 }
 
+/// The durations of the answered calls since the queue was last idle.
 #[derive(Clone, Copy)]
 struct AnswerTimes {
     fastest: Duration,
@@ -57,9 +63,9 @@ struct AnswerTimes {
 }
 
 impl AnswerTimes {
-    /// Returns true if the `limit` should fall after a call of this `duration` that was in vain.
+    /// Returns true if the `limit` should fall after a wasted call of this `duration`.
     fn suggests_fewer_calls(self, limit: usize, duration: Duration) -> bool {
-        // Other calls are answered much sooner if only those of one hub fail, for example.
+        // A call that took much longer than the others shows no overload. For example, only one hub's calls may hang.
         let is_typical = duration < 2 * self.latest;
         let is_steady = self.latest <= 2 * self.fastest;
         is_typical && (!is_steady || limit > CALLS_MIN_IF_STEADY)
@@ -82,7 +88,7 @@ pub enum ConnectKind {
 
 /// A waiter's place within its account: its kind, and the number of its arrival.
 type Ticket = (ConnectKind, Reverse<u64>);
-/// The ticket of an account's first waiter, with the account's calls in the middle.
+/// An account's place among the accounts: the kind of its first waiter, its calls in flight, and that waiter's number.
 type Rank = (ConnectKind, usize, Reverse<u64>);
 
 impl AccountState {
@@ -93,8 +99,8 @@ impl AccountState {
 }
 
 impl State {
-    /// Returns the account that gets the next turn. One that has half of the `limit` loses the precedence of its
-    /// renewals, or a flood of them would keep everybody out.
+    /// Returns the account that gets the next turn. An account whose calls fill half of the `limit` goes after the
+    /// new sessions, or a flood of its renewals would keep them all out.
     fn next_account(&self, limit: usize) -> Option<Account> {
         let (&(_, calls, _), first) = self.ranking.first_key_value()?;
         if 2 * calls < limit {

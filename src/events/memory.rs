@@ -1,5 +1,5 @@
 //! Process-wide memory budgets for the events that are being sent to event handlers, and for the responses.
-//! Clients that wait for a `connect` handler have a third, so that a crowd fails no event of an open session.
+//! Clients that wait for a `connect` handler have their own budget, so that they can't make the events of open sessions fail.
 //! All are derived from the `message_memory_bytes_max` setting.
 
 use std::sync::Arc;

@@ -104,7 +104,7 @@ pub(super) struct SenderContext {
     pub call_throttles: KeyedLogThrottle<String>,
     /// Like `call_throttles`, for failed validations.
     pub validation_throttles: KeyedLogThrottle<String>,
-    /// Limit the warnings about clients that wait for a `connect` handler, by configured handler.
+    /// Like `call_throttles`, for the warning that clients wait for a `connect` handler.
     pub waiting_throttles: KeyedLogThrottle<String>,
 }
 

@@ -24,6 +24,7 @@ const UNOPENED_DISCONNECTS_MAX: usize = 4;
 pub(super) struct Route {
     pub settings: Arc<EventHandler>,
     pub client: HttpClient,
+    /// The `connect` calls in flight, and the clients that wait to make one.
     pub connects: Arc<ConnectQueue>,
     /// Counts the `disconnected` events in flight for sessions that never opened.
     pub unopened_disconnects: Arc<Pool>,

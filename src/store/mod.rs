@@ -103,7 +103,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Lists the hubs that seem not to have been opened since [`Store::close_hub`]. Writes and syncs nothing.
     ///
-    /// The result is only a hint. It lacks a hub that can't be read, and after a crash it may have one that was open.
+    /// The result is only a hint. It omits a hub that can't be read, and after a crash it may include one that was open.
     fn closed_hubs(&self) -> BoxFuture<'_, Result<HashSet<HubName>, StoreError>> {
         ready(Ok(HashSet::new())).boxed()
     }

@@ -51,7 +51,7 @@ pub struct RestartArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// The gateway can't be started or stopped, refuses a publish, or loses a session.
+/// Fails if the gateway can't be started or stopped, refuses a publish, or loses a session.
 pub fn run(args: &RestartArgs) -> Result<()> {
     process::allow_descriptors(u64::from(args.members) + 256)?;
     let machine = Machine::describe()?;

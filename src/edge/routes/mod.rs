@@ -101,7 +101,7 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
 }
 
 /// Closes the connection of a 503 while the health check fails. A load balancer for TCP sends only new connections to
-/// another gateway, and a client with a pool would retry on this one for ever.
+/// another gateway, so a client that reuses its connection would retry on this one for ever.
 async fn close_if_unhealthy(
     State(is_unhealthy): State<Option<HealthCheck>>,
     mut response: Response,

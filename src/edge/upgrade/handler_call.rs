@@ -11,7 +11,8 @@ use crate::edge::refusal::UpgradeError;
 use crate::edge::shared::Shared;
 use crate::engine::{ConnectError, ConnectKind, ConnectRequest, ConnectResponse, ConnectTurn};
 
-/// Waits until the handler may get `event`. Fails if too many clients wait, or the gateway stops.
+/// Waits until the handler may get `event`, and returns the turn to pass to [`call`], or `None` if there is no limit.
+/// Fails if too many clients wait, or the gateway stops.
 pub(super) async fn take_turn(
     shared: &Shared,
     head: &request::Parts,

@@ -453,8 +453,8 @@ impl Drop for DisconnectGuard {
             return;
         };
         let account = engine::account_of(&hub, &subject);
-        let kibibytes = 1 + subject.size_bytes() / 1024;
-        let Some(charge) = shared.disconnect_events.try_charge(account, kibibytes) else {
+        let weight = 1 + subject.size_bytes() / 1024;
+        let Some(charge) = shared.disconnect_events.try_charge(account, weight) else {
             return shared.refusals.report_dropped_disconnect_event(&hub);
         };
         if shared.shutdown_token.is_cancelled() {

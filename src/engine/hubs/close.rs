@@ -138,8 +138,8 @@ impl Engine {
         join_all(removals).await;
     }
 
-    /// Closes a hub that a sweep would close, as soon as its background work is done. If that takes until the next sweep,
-    /// the hub is left to it.
+    /// Closes a hub that a sweep would close, as soon as its background work is done. Gives up after `SWEEP_INTERVAL`,
+    /// and leaves the hub to the sweeps.
     pub(super) async fn close_without_sweep(&self, name: &HubName) {
         let started_at = Instant::now();
         while started_at.elapsed() < SWEEP_INTERVAL && !self.is_shutting_down() {
@@ -151,7 +151,8 @@ impl Engine {
         }
     }
 
-    /// Returns a live hub and the time of its last use, if it has been unused for long enough to be closed, and may be.
+    /// Returns a live hub and the time of its last use, if it has been unused for long enough to be closed.
+    /// Returns `None` for a hub that must stay open, because its log is in memory or it has subscriptions.
     fn unused_stored_hub(&self, name: &HubName) -> Option<(HubHandle, Instant)> {
         let hubs = self.0.hubs.lock();
         let entry = hubs.entries.get(name)?;

@@ -83,7 +83,7 @@ impl Engine {
         if !self.register_stored_hub(&hub) {
             return None;
         }
-        // From now on the hub is busy. A hub with sessions must never be listed as one without.
+        // Begin the start before returning. A deferred hub is listed as having no sessions, and this one may have some.
         drop(self.try_get_hub(&hub));
         Some(self.start_with_retries(hub))
     }

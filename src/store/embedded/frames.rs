@@ -230,7 +230,7 @@ pub struct FrameReader {
     pub file: Arc<FrameFile>,
     /// The end of the last valid frame.
     pub cursor: Cursor,
-    /// The position from which no bytes are fetched before they are needed.
+    /// The position in the file at which reading ahead stops. Later bytes are read only when they are needed.
     pub read_ahead_end: Option<u64>,
     len: u64,
     /// The bytes of the file from `buffer_position` on.

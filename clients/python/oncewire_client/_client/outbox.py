@@ -155,7 +155,8 @@ class Outbox:
         frames = []
         size = 0
         for ack_id, publish in self.window.items():
-            # The window's last message may exceed what can wait for a rate limit.
+            # The window's last message may take it over the limit. The gateway would
+            # end the session if that much had to wait for a rate limit.
             size += len(publish.frame) + ACK_ID_BYTES_MAX
             if self.in_flight and size > WINDOW_BYTES_MAX:
                 break

@@ -70,8 +70,9 @@ impl Hub {
     /// sessions have not acknowledged, and their stored responses to invocations. Joined messages are included
     /// whatever their offset, because the log does not have them.
     ///
-    /// A message that several sessions need may appear once for each. But a run of a burst is left out if `seen_runs`
-    /// has its first message and its followers, and is added there otherwise.
+    /// A message that several sessions need may appear once for each. But the members of a group usually have equal
+    /// runs, so a run of several messages is returned only the first time. `seen_runs` remembers those runs across calls,
+    /// by their `first` and `followers`.
     fn needed_messages(
         &self,
         chunk: u16,

@@ -10,8 +10,8 @@
 //! later offset, and its sessions then skip the records that it already includes.
 //!
 //! A restore must need no more memory than the hub did (R9). A decoded chunk can be many times larger than its
-//! sessions, so there is only one at a time: the first stage decodes each to learn which messages it needs, and
-//! the last stage decodes it again. Messages that are in one stored run are put into one burst again.
+//! sessions, so only one is decoded at a time. `CheckpointLoader` decodes each chunk to learn which messages it
+//! needs, and `MessageResolver::finish` decodes it again. The messages of a stored run become one burst again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -133,6 +133,7 @@ impl CheckpointLoader {
         }
     }
 
+    /// Notes the messages of one run.
     fn add_run(&mut self, run: &StoredRun, has_revision: bool) {
         for index in 0..=run.followers {
             let (_, message_ref) = run.message(index.into());
@@ -140,7 +141,7 @@ impl CheckpointLoader {
             need.has_revision |= has_revision;
             let followers = run.followers - index;
             if need.followers >= followers {
-                // Another run has added the rest, if there is any.
+                // Either this is the run's last message, or an earlier run has added the remaining ones.
                 return;
             }
             need.followers = followers;
@@ -285,7 +286,7 @@ impl MessageResolver {
         }
         hub.sessions.set_coverage(coverage);
         drop(parts.pages);
-        // A message has only a weak reference to its burst.
+        // Keep the bursts alive until the outboxes have them. A message has only a weak reference to its burst.
         let _bursts = needed.form_bursts();
         for (chunk, (_, bytes)) in parts.chunks {
             restore_chunk(&mut hub, chunk, ChunkCheckpoint::decode(bytes)?, &needed);
@@ -432,8 +433,9 @@ impl NeededMessages {
         }
     }
 
-    /// Puts the messages that runs connect into bursts. Each is a part of a burst of the hub that wrote the runs, unless
-    /// two boots have written them. All messages must have been found.
+    /// Forms a burst from each set of overlapping runs. For example, runs at the offsets 1 to 5 and 3 to 8 give one burst
+    /// of 1 to 8. Chunks from different boots may overlap in more messages than fit, and the burst is then split. All
+    /// messages must have been found.
     fn form_bursts(&self) -> Vec<Arc<Burst>> {
         let mut bursts = Vec::new();
         let mut open = Burst::default();

@@ -173,8 +173,8 @@ impl Hub {
         totals
     }
 
-    /// Returns what the hub's messages and sessions are charged, in bytes, without replies and pending requests. The
-    /// budget takes a session's changes in steps, and this is exact. Tests compare it across a restore.
+    /// Returns what the hub's messages and sessions are charged, in bytes, without replies and pending requests. Unlike
+    /// the budget, which is updated in steps, the result is exact. Tests compare it across a restore.
     pub fn recount_charge(&self) -> usize {
         let mut bytes = self.budget.used_bytes();
         for session in self.sessions.values() {

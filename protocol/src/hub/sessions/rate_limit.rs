@@ -155,8 +155,9 @@ pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
         return;
     };
     let is_resent = |request: &Upstream| {
-        let is_answered = matches!(request, Upstream::Invoke { .. } | Upstream::Stream { .. });
-        request.ack_id().is_some() || (is_answered && features.is_extended())
+        let is_invoke_or_stream =
+            matches!(request, Upstream::Invoke { .. } | Upstream::Stream { .. });
+        request.ack_id().is_some() || (is_invoke_or_stream && features.is_extended())
     };
     for request in throttle.take_from(ctx.now, ctx.user_rates, is_resent) {
         outbox.lock().resolve_requests(1, request.bytes);

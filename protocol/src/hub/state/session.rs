@@ -262,7 +262,7 @@ impl Session {
         if is_reliable {
             for (run, messages) in outbox.unacknowledged_runs() {
                 unacknowledged.push(run);
-                // A change of the rules ends a burst, so its messages agree in this.
+                // A change of the rules ends a burst, so either all of its messages have a revision or none has.
                 has_revision.push(messages[0].message().revision.is_some());
                 message_count += messages.len() as u64;
             }
@@ -406,7 +406,7 @@ impl Session {
             .map_or(0, |throttle| throttle.delayed_count())
     }
 
-    /// Removes and returns the requests delayed by a rate limit. They return their tokens.
+    /// Removes and returns the requests delayed by a rate limit, and refunds their tokens.
     pub fn take_throttled(&mut self, now: Time, users: &mut UserRates) -> Vec<Request> {
         match &mut self.local.throttle {
             Some(throttle) => throttle.take_all(now, users),

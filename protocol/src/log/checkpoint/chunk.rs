@@ -273,8 +273,8 @@ impl ChunkCheckpoint {
     }
 }
 
-/// The third number has the index in the record in its low 32 bits, and the followers above them. So a single message
-/// takes no byte for those.
+/// The third number has `first.part` in its low 32 bits, and `followers` above them. So a run of one message needs no
+/// extra byte.
 impl cbor::deltas::Row<3> for StoredRun {
     fn to_row(&self) -> [u64; 3] {
         let rest = u64::from(self.followers) << u32::BITS | u64::from(self.first.part);

@@ -233,7 +233,7 @@ impl Outbox {
         self.entries.memory_bytes()
     }
 
-    /// Returns what the outbox itself is charged, in bytes. Its messages are charged apart.
+    /// Returns what the outbox itself is charged, in bytes. Its messages are charged separately.
     pub(crate) fn charged_bytes(&self) -> usize {
         self.charge.bytes()
     }

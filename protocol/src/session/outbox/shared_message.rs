@@ -67,8 +67,8 @@ impl SharedMessage {
     }
 
     /// Returns the number of references that keep the message in memory, directly or through its burst. `through` is
-    /// the caller's burst, if any. A replay may put a restored message into a second burst, and the holders of the other
-    /// one then count as one.
+    /// the caller's burst, if any. A replay may put a restored message into a second burst. All holders of the burst
+    /// that is not `through` then count as a single holder.
     pub(super) fn holder_count(self: &Arc<Self>, through: Option<&Arc<Burst>>) -> usize {
         let burst_holders = match through {
             Some(burst) => Arc::strong_count(burst),

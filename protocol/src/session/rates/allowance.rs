@@ -120,7 +120,7 @@ impl Allowance {
         now.max(ready_at)
     }
 
-    /// Returns `amount` tokens that were taken at the rate `per_second`, unless the bucket has started afresh since.
+    /// Puts back `amount` tokens that were taken at the rate `per_second`, unless the bucket has started afresh since.
     fn refund(&mut self, now: Time, amount: u64, per_second: u64) {
         if per_second == 0 || per_second != self.per_second {
             return;
@@ -202,7 +202,7 @@ impl Buckets {
             .max(joins)
     }
 
-    /// Returns the tokens that a request has taken under `rates`.
+    /// Puts back the tokens that a request has taken under `rates`.
     pub(super) fn refund(&mut self, now: Time, cost: Cost, rates: &RateLimits) {
         self.messages
             .refund(now, cost.messages, rates.messages_per_second);
@@ -243,7 +243,7 @@ impl UserRates {
         buckets.map_or(0, |buckets| buckets.charge_count)
     }
 
-    /// Returns the tokens that a request of `user` has taken under `rates`.
+    /// Puts back the tokens that a request of `user` has taken under `rates`.
     pub(super) fn refund(&mut self, user: &UserId, now: Time, cost: Cost, rates: &RateLimits) {
         if let Some(mut buckets) = self.buckets.get(user).copied() {
             buckets.refund(now, cost, rates);

@@ -117,7 +117,7 @@ impl Throttle {
         self.delayed.front().map(|(arrival, _)| *arrival)
     }
 
-    /// Removes the delayed requests for which `keep` returns false. They return their tokens.
+    /// Removes the delayed requests for which `keep` returns false, and refunds their tokens.
     pub fn retain(
         &mut self,
         now: Time,
@@ -147,7 +147,7 @@ impl Throttle {
     /// * `limits` are the hub's rate limits, and `users` holds the buckets of the hub's users.
     /// * `retention_ms` is the longest time offline for which a session saves its unused tokens.
     /// * `request_limits` are the socket's limits on pending requests. At most half of each may be delayed.
-    /// * `wait_ms_max` is the longest time that a request may wait.
+    /// * `wait_ms_max` is the longest time that a request may wait, in milliseconds.
     /// * `window` is the session's ack window.
     /// * `is_retry` returns true for a request that the retry guard will recognise as a retry, and so won't
     ///   execute. It is called for the requests in order, until one has to be charged.
@@ -248,12 +248,12 @@ impl Throttle {
         Some(request)
     }
 
-    /// Removes and returns all delayed requests. They return their tokens.
+    /// Removes and returns all delayed requests, and refunds their tokens.
     pub fn take_all(&mut self, now: Time, users: &mut UserRates) -> Vec<Request> {
         self.take_from(now, users, |_| true)
     }
 
-    /// Removes and returns the first request that `matches`, and all requests after it. They return their tokens.
+    /// Removes and returns the first request that `matches`, and all requests after it. Refunds their tokens.
     pub fn take_from(
         &mut self,
         now: Time,

@@ -1,8 +1,11 @@
 //! The tokens that a session's first delayed request takes before it waits.
 //!
-//! Taking them early gives the request its place among the user's sessions. If the request is dropped, it returns them. A
-//! client may resume more often than its turn comes, so the resent request gets the same place, unless another request
-//! of the user has been charged meanwhile and so may have taken it.
+//! Taking the tokens early fixes the time at which the request may proceed, and so its place among the requests of the
+//! user's other sessions. If the request is dropped, as at a resume, its tokens are refunded.
+//!
+//! A client that resumes every 30 s would never get through a wait of 60 s if each resume started the wait again. So a
+//! resent request of the same cost keeps the time of the dropped one, unless another request of the user has been charged
+//! meanwhile and may have taken that place.
 
 use super::allowance::{Buckets, Cost, RateLimits, SessionRates, UserRates};
 use crate::log::Time;
@@ -28,7 +31,7 @@ pub(super) struct Reservation {
 pub(super) struct Tokens {
     pub buckets: Buckets,
     reserved: Option<Reservation>,
-    /// The reservation of a dropped request, and the user's count of charges at that time.
+    /// The reservation of the last dropped request, and `UserRates::charge_count` when it was dropped.
     returned: Option<Box<(Reservation, u64)>>,
 }
 
@@ -65,7 +68,7 @@ impl Tokens {
         self.reserved = None;
     }
 
-    /// Returns the reserved tokens, if any, because their request is dropped.
+    /// Refunds the reserved tokens, if any, because their request is dropped.
     pub fn give_back(&mut self, user: Option<&UserId>, users: &mut UserRates, now: Time) {
         if let Some(reserved) = self.reserved.take() {
             self.refund(user, users, now, reserved);
@@ -92,8 +95,8 @@ impl Tokens {
         rates.charge(&mut self.buckets, users, now, cost, deadline)
     }
 
-    /// Moves a reservation behind the user's others if its request can then proceed sooner. Returns the time at which
-    /// it may proceed.
+    /// Charges a waiting request anew, and keeps the result if the request can then proceed sooner. Returns the time at
+    /// which it may proceed.
     fn review(
         &mut self,
         rates: &SessionRates,

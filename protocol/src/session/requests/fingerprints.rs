@@ -54,7 +54,7 @@ impl Fingerprints {
         for key in keys {
             list.insert(key.ack_id, key.fingerprint);
         }
-        // The running list may have had no spare entries.
+        // A restore must use no more memory than the original list, which may have had no spare capacity (R9).
         list.in_order.shrink_to_fit();
         if let Some(out_of_order) = &mut list.out_of_order {
             out_of_order.entries.shrink_to_fit();

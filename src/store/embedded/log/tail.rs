@@ -19,7 +19,7 @@ pub struct EmbeddedTail {
     log: Arc<Appender>,
     /// Identifies this tail to the buffer, which tracks the offset that the tail reads next.
     id: TailId,
-    /// No read from disk goes further than to this offset.
+    /// The last offset that the reader needs. A read from disk stops there.
     last: Offset,
     /// The disk read in flight.
     disk_read: Option<BoxFuture<'static, Result<RecordRun>>>,

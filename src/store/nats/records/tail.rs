@@ -32,7 +32,7 @@ pub struct Reader {
     /// The number (sequence) of the stream's message that holds the next record batch. The fetcher reads it
     /// to decide what to keep buffered.
     next_sequence: Arc<AtomicU64>,
-    /// The sequence after which the reader fetches no message before it needs it.
+    /// The sequence at which reading ahead stops. Later messages are fetched only when they are needed.
     last_sequence: u64,
     /// Detects record batches that are missing from the stream.
     continuity: ContinuityChecker,

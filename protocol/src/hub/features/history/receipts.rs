@@ -151,7 +151,7 @@ impl Receipts {
                 receipts.push(number, receipt);
             }
         }
-        // The running lists may have had no spare entries.
+        // A restore must use no more memory than the original lists, which may have had no spare capacity (R9).
         receipts.offsets.shrink_to_fit();
         receipts.rewinds.shrink_to_fit();
         receipts.joins_without_ack.shrink_to_fit();

@@ -94,7 +94,7 @@ impl HeldCopies {
     /// Returns the places to read next, in order, for a read of `read_bytes_max`. `bytes_max` is the limit on the memory
     /// of all copies.
     ///
-    /// Each extent costs about the same, however few of its messages are needed. So the lines of `needed` are filled one
+    /// Reading an extent costs about the same, however few of its messages are needed. So the lines of `needed` are filled one
     /// after the other, each up to its share of the memory. More would only push out the copies of other lines.
     pub fn places_to_read(
         &self,
@@ -124,8 +124,8 @@ impl HeldCopies {
         read.into_places()
     }
 
-    /// Visits the messages without a copy among the `bytes_max` of a line that begin at `first`, until `visit` returns
-    /// false. The first may exceed that size.
+    /// Walks a line from `first` on, and calls `visit` for each message that has no copy. Stops when `visit` returns false,
+    /// or after `bytes_max` of messages, with or without a copy. The first message may exceed that size.
     fn visit_missing(
         &self,
         order: &Order,

@@ -513,8 +513,8 @@ impl Leader {
         }
     }
 
-    /// Has all extents in the log copied now, if `read` has passed mostly other records than its own, and many
-    /// subscriptions would do the same.
+    /// Starts to copy all extents in the log into pages, if `read` needed only a small part of the records that it
+    /// scanned, and more than `PASSES_MAX` subscriptions have yet to read the log.
     fn copy_if_cheaper(&mut self, ctx: &LiveContext, read: &BacklogRead) {
         if read.scanned_bytes <= EXTENT_BYTES.max(read.collected_bytes * PASSES_MAX as u64) {
             return;
@@ -554,7 +554,7 @@ impl Leader {
             self.serve(ctx, id, is_isolated);
         }
         self.paging.run(ctx);
-        // The copy has ended, or pauses after a failure or for lack of space. Workers must not wait for that.
+        // Let the subscriptions read again once the copy has ended, or pauses after a failure or for lack of space.
         if !self.paging.has_job() && self.copying_before.take().is_some() {
             self.changed.extend(self.entries.keys());
             self.run(ctx, is_isolated);
@@ -692,8 +692,8 @@ fn awaits_copy(kind: ReadKind, read: &BacklogRead, copying_before: Option<Offset
     copying_before.is_some_and(|before| from < before)
 }
 
-/// Chooses the delayed messages for a read of `bytes_max`: the first of those that `plan` needs. If memory allows, later
-/// ones come along where the store passes them anyway, so that retries which fall due one by one don't each cost a page.
+/// Chooses the delayed messages for a read of `bytes_max`: the first of those that `plan` needs. If memory allows, adds
+/// later ones that the store has to read anyway. Otherwise, retries that fall due one by one would each read a page.
 fn retry_places(
     ctx: &LiveContext,
     subscription: &Subscription,

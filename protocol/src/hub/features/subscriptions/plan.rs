@@ -78,7 +78,8 @@ struct Retries {
     /// The places of the messages, in the order of delivery.
     places: Vec<MessageRef>,
     /// The number of urgent messages, which are at the start of `places` so that they get the idle workers. A message is
-    /// urgent if it needs an exclusive lease, unless it has been released: that can happen any number of times.
+    /// urgent if it needs an exclusive lease, unless it has been released. A release uses up no attempt, so such a
+    /// message could otherwise go first for ever.
     urgent_count: usize,
     /// Set if a further message is due, but needs an exclusive lease and finds no idle worker: the time
     /// since which it is due.
@@ -246,7 +247,7 @@ impl Planner<'_> {
                 continue;
             };
             let idle = *idle_count.get_or_insert_with(|| subscription.workers.idle_count());
-            // No worker is spared for it while one is idle, because it may be the turn of a first attempt.
+            // A released message takes turns with the first attempts. A worker is spared for it only if none is idle.
             if message.is_released && idle > 0 {
                 retries.places.push(place);
                 continue;

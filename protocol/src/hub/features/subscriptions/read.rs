@@ -58,7 +58,7 @@ pub struct BacklogRead {
     epoch: LogEpoch,
     /// The memory that further messages may use, in bytes. The last message may exceed it.
     bytes_left: usize,
-    /// The size of the log's records that the read has passed, in bytes.
+    /// The size of the log's records that the read has scanned, in bytes.
     pub(super) scanned_bytes: u64,
     /// The size of the items that it has collected, in bytes.
     pub(super) collected_bytes: u64,
@@ -669,13 +669,14 @@ impl<'a> OneRead<'a> {
         true
     }
 
-    /// Like `add`, but only if the store has to pass the message anyway.
+    /// Like `add`, but only if the store has to read the message anyway, to get those that were added before.
     pub fn add_if_passed(&mut self, place: MessageRef, message: &OpenMessage) -> bool {
         let covered = self.covered_around(place);
         covered.is_some_and(|offsets| offsets.contains(&place.offset)) && self.add(place, message)
     }
 
-    /// Returns the offsets that are read of the extent that has `place`, if any. A page is read whole.
+    /// Returns the offsets that the read covers so far in the extent of `place`, or `None` if no chosen message is in that
+    /// extent. In the log, they range from the first chosen message to the last. A page is read whole.
     fn covered_around(&self, place: MessageRef) -> Option<RangeInclusive<Offset>> {
         let extent = self.backlog.extent_of(place)?.id;
         let mut chosen = self.places.range(extent.first..=extent.last);
