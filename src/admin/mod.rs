@@ -109,9 +109,12 @@ impl Health {
 
     /// Returns true if the health check responds with 503.
     pub fn fails(&self) -> bool {
-        // `check` looks at every hub, which is too slow for the many 503s of a gateway that is starting.
         let is_ready = *self.readiness.0.borrow() == Stage::Ready;
-        !is_ready || self.check().code != StatusCode::OK
+        // `check` looks at every hub. A single gateway may have very many, and none of them can make its check fail.
+        if self.engine.membership().is_none() {
+            return !is_ready || self.engine.lag_state() != LagState::KeepingUp;
+        }
+        self.check().code != StatusCode::OK
     }
 
     fn check(&self) -> HealthReport {
