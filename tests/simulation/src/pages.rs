@@ -80,7 +80,7 @@ impl World {
                     read.on_page(hub.pages.pages.get(&id).map(|bytes| &bytes[..]));
                     self.coverage.increment(Path::BacklogReadFromPage);
                 }
-                Source::Log { from, .. } => {
+                Source::Log { from, last } => {
                     let Some(records) = hub.log.durable_from(from) else {
                         read.on_damage();
                         continue;
@@ -88,7 +88,7 @@ impl World {
                     let mut wants_more = true;
                     for (offset, record) in records.take(steps_left) {
                         steps_left -= 1;
-                        wants_more = read.on_record(offset, record);
+                        wants_more = read.on_record(offset, record) && offset < last;
                         if !wants_more {
                             break;
                         }
