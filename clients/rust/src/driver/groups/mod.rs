@@ -23,8 +23,7 @@ use crate::event::Event;
 use group::{Group, State};
 use place::Place;
 
-/// The maximum number of rejoins that wait for their acks. Under a rate limit, the gateway reads a sequence ack only
-/// after the rejoins before it. With too many of those, rewinds and live messages would fill the outbox meanwhile.
+/// The maximum number of rejoins that wait for their acks. With too many at once, their rewinds could fill the outbox.
 const REJOINS_MAX: usize = 8;
 
 #[derive(Default)]
