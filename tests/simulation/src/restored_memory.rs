@@ -33,6 +33,8 @@ impl World {
                 Ok(Some(restored)) => {
                     let charged = (hub.recount_charge(), restored.recount_charge());
                     charges.push((format!("the messages and sessions of {at}"), charged));
+                    let runs = (hub.recount_runs(), restored.recount_runs());
+                    charges.push((format!("the runs in the outboxes of {at}"), runs));
                     restored_hubs.push(restored);
                     self.cover(Path::RestoredMemoryCompared);
                 }
@@ -55,7 +57,7 @@ impl World {
         }
         for (name, (before, after)) in charges {
             if after > before {
-                let what = format!("{name}: {before} bytes become {after}");
+                let what = format!("{name}: {before} before, {after} after");
                 return self.fail(Failure::RestoredMemory(what));
             }
         }

@@ -185,6 +185,18 @@ impl Hub {
         bytes
     }
 
+    /// Returns the number of runs in the outboxes of reliable sessions. Tests compare it across a restore, because
+    /// spare capacity can hide a few more in the charge.
+    pub fn recount_runs(&self) -> usize {
+        let mut count = 0;
+        for session in self.sessions.values() {
+            if session.identity.subprotocol.is_reliable() {
+                count += session.outbox.lock().unacknowledged_runs().count();
+            }
+        }
+        count
+    }
+
     fn client_state(&self, session: &Session, outbox: &Outbox) -> ClientState {
         if session.phase != Phase::Live {
             ClientState::Ending
