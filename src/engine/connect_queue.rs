@@ -4,10 +4,12 @@
 //! * Renewals go first, then the account with the fewest calls, and then the newest client, because the oldest is
 //!   always about to give up.
 //! * A handler may be so overloaded that clients give up even during their calls. A call is useful if it is answered
-//!   before its client leaves, and otherwise wasted. A wasted call usually lowers the limit by one, and every second
-//!   useful call raises it by one. So about two thirds of the calls are useful, however slow the handler is.
+//!   before its client leaves, and has not queued for long in the handler. Any other call usually lowers the limit by one,
+//!   and every second useful call raises it by one. So about two thirds of the calls are useful, however slow the handler is.
 //! * If the calls of one account or hub hang, the others may exceed the limit as far as the rule of a [`Pool`] allows.
 //!   That excess is called the reserve.
+//! * If all calls hang, one more is made from time to time, as a probe. Once the handler answers again, the older calls no
+//!   longer count. Otherwise a handler that has dropped its calls would get no new one until they time out.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,6 +32,11 @@ const CALLS_MIN: usize = 4;
 const CALLS_MIN_IF_STEADY: usize = CALLS_MAX / 2;
 /// The time without a new turn after which the calls in flight count as hanging.
 const STALL: Duration = Duration::from_secs(3);
+/// The time without any answer after which probes begin, one for each `STALL`. A slow handler must not get them.
+const SILENCE: Duration = Duration::from_secs(10);
+/// The duration from which a call has queued for too long in the handler, unless the handler is never much faster. A renewal
+/// waits behind that queue, and our clients give its first attempt 10 s.
+const SLOW_CALL: Duration = Duration::from_secs(5);
 
 /// The calls and the waiting clients of one handler. The caller must limit how many wait.
 pub struct ConnectQueue {
@@ -47,9 +54,14 @@ struct State {
     ranking: BTreeMap<Rank, Account>,
     /// The arrival number of the newest client.
     last_number: u64,
+    /// The calls that count towards the limit, each with the time of its turn.
+    counted: BTreeMap<Ticket, Instant>,
     /// The time at which a waiter last got a turn within the limit.
     last_turn_at: Instant,
-    /// The number of calls that were answered before their clients left.
+    /// The time of the handler's last answer, or of the first call if the queue has been idle since.
+    last_answer_at: Instant,
+    last_probe_at: Instant,
+    /// The number of useful calls.
     useful_calls: u64,
     /// `None` if no call has been answered since the queue was last idle.
     answer_times: Option<AnswerTimes>,
@@ -63,7 +75,7 @@ struct AnswerTimes {
 }
 
 impl AnswerTimes {
-    /// Returns true if the `limit` should fall after a wasted call of this `duration`.
+    /// Returns true if the `limit` should fall after a call of this `duration` that was not useful.
     fn suggests_fewer_calls(self, limit: usize, duration: Duration) -> bool {
         // A call that took much longer than the others shows no overload. For example, only one hub's calls may hang.
         let is_typical = duration < 2 * self.latest;
@@ -122,7 +134,10 @@ impl ConnectQueue {
                 accounts: BTreeMap::new(),
                 ranking: BTreeMap::new(),
                 last_number: 0,
+                counted: BTreeMap::new(),
                 last_turn_at: Instant::now(),
+                last_answer_at: Instant::now(),
+                last_probe_at: Instant::now(),
                 useful_calls: 0,
                 answer_times: None,
             }),
@@ -133,6 +148,9 @@ impl ConnectQueue {
     pub fn join(self: &Arc<Self>, account: Account, kind: ConnectKind) -> ConnectTurn {
         let (grant, mut granted) = oneshot::channel();
         let mut state = self.state.lock();
+        if state.accounts.is_empty() {
+            state.last_answer_at = Instant::now();
+        }
         state.last_number += 1;
         let ticket = (kind, Reverse(state.last_number));
         self.update(&mut state, account, |own| {
@@ -173,33 +191,44 @@ impl ConnectQueue {
     /// Gives turns to waiters until the limit is reached.
     fn serve(&self, state: &mut State) {
         let limit = self.calls.capacity();
-        while self.calls.used() < limit
+        while state.counted.len() < limit
             && let Some(account) = state.next_account(limit)
+            && let Some(own) = state.accounts.get(&account)
+            && let Some((&ticket, _)) = own.waiters.first_key_value()
         {
             state.last_turn_at = Instant::now();
-            self.update(state, account, |own| {
-                if let Some((_, grant)) = own.waiters.pop_first() {
-                    own.calls.set(own.calls.amount() + 1);
-                    let _ = grant.send(());
-                }
-            });
+            self.grant(state, account, ticket);
         }
     }
 
-    /// Gives a waiter a turn beyond the limit, if the calls hang and the pool admits its account.
-    fn serve_from_reserve(&self, account: Account, ticket: Ticket) {
+    /// Gives a waiter a turn beyond the limit if the calls hang: from the reserve, or as a probe.
+    fn serve_beyond_limit(&self, account: Account, ticket: Ticket) {
         let mut state = self.state.lock();
         if state.last_turn_at.elapsed() < STALL {
             return;
         }
-        self.update(&mut state, account, |own| {
-            if own.waiters.contains_key(&ticket)
-                && own.calls.try_add(1)
-                && let Some(grant) = own.waiters.remove(&ticket)
-            {
-                let _ = grant.send(());
+        if self.calls.admits(account, 1) {
+            return self.grant(&mut state, account, ticket);
+        }
+        if state.last_answer_at.elapsed() >= SILENCE && state.last_probe_at.elapsed() >= STALL {
+            state.last_probe_at = Instant::now();
+            self.grant(&mut state, account, ticket);
+        }
+    }
+
+    /// Turns a waiter into a call. Does nothing if it already is one.
+    fn grant(&self, state: &mut State, account: Account, ticket: Ticket) {
+        let mut grant = None;
+        self.update(state, account, |own| {
+            grant = own.waiters.remove(&ticket);
+            if grant.is_some() {
+                own.calls.set(own.calls.amount() + 1);
             }
         });
+        if let Some(grant) = grant {
+            state.counted.insert(ticket, Instant::now());
+            let _ = grant.send(());
+        }
     }
 }
 
@@ -228,7 +257,7 @@ impl ConnectTurn {
     /// Waits until the call may begin.
     pub async fn wait(&mut self) {
         while let Some(granted) = &mut self.granted {
-            self.queue.serve_from_reserve(self.account, self.ticket);
+            self.queue.serve_beyond_limit(self.account, self.ticket);
             if timeout(STALL, granted).await.is_ok() {
                 self.granted = None;
             }
@@ -241,8 +270,17 @@ impl ConnectTurn {
     pub fn finish(self, is_answered: bool, has_client_left: bool) {
         let duration = self.started_at.elapsed();
         let mut state = self.queue.state.lock();
+        let mut is_useful = false;
         if is_answered {
+            if state.last_answer_at.elapsed() >= SILENCE
+                && let Some(&own_time) = state.counted.get(&self.ticket)
+            {
+                state.counted.retain(|_, time| *time >= own_time);
+            }
+            state.last_answer_at = Instant::now();
             let fastest = state.answer_times.map_or(duration, |times| times.fastest);
+            let has_queued = duration > SLOW_CALL.max(2 * fastest);
+            is_useful = !has_client_left && !has_queued;
             state.answer_times = Some(AnswerTimes {
                 fastest: fastest.min(duration),
                 latest: duration,
@@ -250,7 +288,7 @@ impl ConnectTurn {
         }
         let calls = &self.queue.calls;
         let mut limit = calls.capacity();
-        if is_answered && !has_client_left {
+        if is_useful {
             state.useful_calls += 1;
             limit += usize::from(state.useful_calls.is_multiple_of(2));
         } else if state
@@ -272,6 +310,7 @@ impl Drop for ConnectTurn {
                 own.calls.set(own.calls.amount() - 1);
             }
         });
+        state.counted.remove(&self.ticket);
         queue.serve(&mut state);
         if state.accounts.is_empty() {
             queue.calls.set_capacity(CALLS_MAX);

@@ -174,6 +174,59 @@ async fn the_hanging_calls_of_one_user_or_hub_keep_out_no_other() {
         assert!(bystander.must_wait());
         timeout(2 * STALL, bystander.wait()).await.unwrap();
         let mut next = join(flooder(CALLS_MAX));
-        assert!(timeout(10 * STALL, next.wait()).await.is_err());
+        assert!(timeout(STALL, next.wait()).await.is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_has_dropped_all_calls_gets_new_ones_before_those_time_out() {
+    let queue = ConnectQueue::new(Gauge::default());
+    let join = |number: usize| {
+        let account = account("chat", &number.to_string());
+        queue.join(account, ConnectKind::NewSession)
+    };
+    let mut hanging: Vec<_> = (0..CALLS_MAX).map(join).collect();
+    let mut waiters: Vec<_> = (CALLS_MAX..3 * CALLS_MAX).map(join).collect();
+    let timeout_of_calls = Duration::from_secs(100);
+    let started_at = Instant::now();
+
+    // The handler is still broken for the first probe, and answers the second.
+    let mut probes = waiters.split_off(waiters.len() - 2);
+    for probe in &mut probes {
+        timeout(timeout_of_calls / 4, probe.wait()).await.unwrap();
+    }
+    assert_eq!(queue.waiting.get(), waiters.len() as i64);
+    probes.pop().unwrap().finish(true, false);
+    assert!(started_at.elapsed() < timeout_of_calls / 4);
+    assert_eq!(queue.waiting.get(), (waiters.len() - CALLS_MAX) as i64);
+
+    // The calls that no longer count free no place when they time out.
+    for turn in hanging.drain(..) {
+        turn.finish(false, true);
+    }
+    assert_eq!(queue.waiting.get(), (waiters.len() - CALLS_MAX) as i64);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_patient_crowd_does_not_keep_a_long_queue_in_the_handler() {
+    // 128 calls would take 32 s, and a renewal would wait behind them.
+    let handler = Arc::new(Handler {
+        queue: ConnectQueue::new(Gauge::default()),
+        workers: Semaphore::new(4),
+        call_time: Duration::from_secs(1),
+        timeout: Duration::from_secs(100),
+        calls: AtomicU32::new(0),
+    });
+    let mut crowd = JoinSet::new();
+    for number in 0..1000 {
+        let handler = Arc::clone(&handler);
+        let account = account("chat", &number.to_string());
+        crowd.spawn(async move { handler.attempt(account).await });
+    }
+    sleep(Duration::from_secs(40)).await;
+    for _ in 0..100 {
+        sleep(Duration::from_secs(1)).await;
+        let calls = handler.queue.calls.used();
+        assert!((4..=40).contains(&calls), "{calls}");
     }
 }
