@@ -366,6 +366,11 @@ pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
     subscriptions::sockets::on_socket_ended(ctx, key);
 }
 
+/// Called when a session that may be resumed has lost requests that a rate limit had delayed.
+pub fn on_delayed_requests_dropped(ctx: &mut LiveContext, key: SessionKey) {
+    streams::restart_idle_timeouts(ctx, key);
+}
+
 /// Called when a session's token is refused. Its socket may take seconds to end.
 pub fn on_suspended(ctx: &mut LiveContext, key: SessionKey) {
     subscriptions::sockets::on_socket_ended(ctx, key);

@@ -159,10 +159,14 @@ pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
             matches!(request, Upstream::Invoke { .. } | Upstream::Stream { .. });
         request.ack_id().is_some() || (is_invoke_or_stream && features.is_extended())
     };
-    for request in throttle.take_from(ctx.now, ctx.user_rates, is_resent) {
+    let dropped = throttle.take_from(ctx.now, ctx.user_rates, is_resent);
+    for request in &dropped {
         outbox.lock().resolve_requests(1, request.bytes);
     }
     if throttle.delayed_count() > 0 {
         ctx.timers.set(ctx.now, Timer::RateLimit(key));
+    }
+    if !dropped.is_empty() {
+        routes::on_delayed_requests_dropped(ctx, key);
     }
 }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::cluster::*;
 use super::harness::*;
-use super::streams::part;
+use super::streams::{part, start_with};
 use crate::hub::{Action, Input, NewSession};
 use crate::log::{Audience, Selection};
 use crate::session::{RATE_WAIT_MS_MAX, RateLimits};
@@ -234,6 +234,26 @@ fn resent_parts_and_invocations_replace_those_that_wait() {
             assert_eq!(ann.attachment.outbox.lock().pending_requests(), 100);
             ann = world.resume_after_wait(&ann);
         }
+    }
+}
+
+#[test]
+fn a_stream_is_not_idle_when_a_resume_drops_its_waiting_part() {
+    let mut world = world_with_rate(1);
+    let ann = world.open_with(tab("ann"));
+    let start = start_with("s", None, |options| options.idle_timeout_ms = 10_000);
+    world.send(&ann, [start, large(1), part("s", 1, "x")]);
+    world.commit_all();
+    world.wait_ms(WATCHDOG_SECONDS * 1_000);
+    world.commit_all();
+    let ann = world.resume_after_wait(&ann);
+    world.send(&ann, [large(1), part("s", 1, "x")]);
+    let mut frames = Vec::new();
+    while !frames.iter().any(|frame| frame == "next s 2") {
+        world.wait_ms(1_000);
+        world.commit_all();
+        frames = world.read_frames(&ann);
+        assert!(!frames.concat().contains("IdleTimeout"), "{frames:?}");
     }
 }
 

@@ -423,6 +423,15 @@ impl StreamEnds {
     }
 }
 
+/// Restarts the idle timeouts of a session's streams. Call it when pending requests are dropped. They have kept the
+/// streams from timing out, and the client needs time to send them again.
+pub fn restart_idle_timeouts(ctx: &mut LiveContext, key: SessionKey) {
+    if let Some(streams) = &mut ctx.sessions[key].features.streams {
+        streams.reset_idle_timeouts();
+        run_due_work(ctx, key);
+    }
+}
+
 /// Does the work that is due for a session's streams. Tells the client of the streams that have ended, and
 /// sets the timer for the next idle timeout or ping. If this gateway is responsible for the session, also
 /// proposes the end of each failed stream. Call it when a stream has started, ended or failed, and when the
