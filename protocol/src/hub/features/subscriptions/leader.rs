@@ -514,7 +514,7 @@ impl Leader {
     }
 
     /// Starts to copy all extents in the log into pages, if `read` needed only a small part of the records that it
-    /// scanned, and more than `PASSES_MAX` subscriptions have yet to read the log.
+    /// scanned, and more than `PASSES_MAX` subscriptions that are not paused have yet to read the log.
     fn copy_if_cheaper(&mut self, ctx: &LiveContext, read: &BacklogRead) {
         if read.scanned_bytes <= EXTENT_BYTES.max(read.collected_bytes * PASSES_MAX as u64) {
             return;
@@ -523,7 +523,8 @@ impl Leader {
         for subscription in ctx.state.subscriptions.iter() {
             let entry = self.entries.get(&subscription.created());
             let has_gap = entry.is_some_and(|entry| entry.buffer.has_gap());
-            reader_count += usize::from(has_gap && subscription.backlog.first_needed().is_some());
+            let needs_log = has_gap && subscription.backlog.first_needed().is_some();
+            reader_count += usize::from(needs_log && !subscription.settings().paused);
         }
         if reader_count > PASSES_MAX
             && let Some(applied) = ctx.state.applied()

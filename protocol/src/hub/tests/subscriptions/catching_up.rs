@@ -199,6 +199,22 @@ fn workers_of_many_subscriptions_get_their_jobs_from_the_log_if_no_page_can_be_w
 }
 
 #[test]
+fn paused_subscriptions_do_not_make_another_wait_for_their_pages() {
+    let mut world = World::new();
+    for number in 0..32 {
+        let settings = SubscriptionSettings {
+            paused: number > 0,
+            ..over(&format!("g{number}"))
+        };
+        world.create(&format!("q{number}"), settings);
+    }
+    world.publish_to_each((0..640).map(|number| number % 32), JOB_BYTES);
+    world.restart_from_checkpoint();
+    assert_eq!(world.drain("q0").len(), 20);
+    assert_eq!(world.store.borrow().items_written, 0);
+}
+
+#[test]
 fn no_page_is_written_early_for_a_few_subscriptions_or_for_those_that_share_their_jobs() {
     for (count, groups) in [(4, 32), (12, 1)] {
         let mut world = World::new();
