@@ -138,27 +138,33 @@ impl Engine {
         join_all(removals).await;
     }
 
-    /// Closes a hub that a sweep would close, as soon as its background work is done. Gives up after `SWEEP_INTERVAL`,
-    /// and leaves the hub to the sweeps.
+    /// Closes a hub as soon as its background work is done, unless it has sessions or is used first. After
+    /// `SWEEP_INTERVAL`, leaves the hub to the sweeps. Does so at once while storage is full, because a hub that can't
+    /// write its checkpoint never becomes idle.
     pub(super) async fn close_without_sweep(&self, name: &HubName) {
         let started_at = Instant::now();
-        while started_at.elapsed() < SWEEP_INTERVAL && !self.is_shutting_down() {
-            let Some((handle, last_used_at)) = self.unused_stored_hub(name) else {
+        while started_at.elapsed() < SWEEP_INTERVAL {
+            if self.is_shutting_down() || self.is_storage_full() {
+                return;
+            }
+            let Some((handle, last_used_at)) = self.closable_hub(name) else {
                 return;
             };
+            if last_used_at > started_at {
+                return;
+            }
             self.close_if_idle(name.clone(), handle, last_used_at).await;
             tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         }
     }
 
-    /// Returns a live hub and the time of its last use, if it has been unused for long enough to be closed.
-    /// Returns `None` for a hub that must stay open, because its log is in memory or it has subscriptions.
-    fn unused_stored_hub(&self, name: &HubName) -> Option<(HubHandle, Instant)> {
+    /// Returns a live hub and the time of its last use. Returns `None` for a hub that must stay open, because its log is
+    /// in memory or it has subscriptions.
+    fn closable_hub(&self, name: &HubName) -> Option<(HubHandle, Instant)> {
         let hubs = self.0.hubs.lock();
         let entry = hubs.entries.get(name)?;
         let handle = entry.live_handle()?;
-        let must_run = !handle.0.is_persistent || handle.has_subscriptions();
-        if must_run || entry.last_used_at.elapsed() < self.0.hub_retention.close_after {
+        if !handle.0.is_persistent || handle.has_subscriptions() {
             return None;
         }
         Some((handle.clone(), entry.last_used_at))

@@ -70,9 +70,9 @@ fn closed_hub(number: usize) -> HubName {
     HubName::new(&format!("a{number:02}")).unwrap()
 }
 
-fn engine(store: Arc<dyn Store>) -> Engine {
+fn engine(store: Arc<dyn Store>, hub_retention: HubRetention) -> Engine {
     let options = EngineOptions {
-        hub_retention: CLOSE_IMMEDIATELY,
+        hub_retention,
         ..EngineOptions::default()
     };
     let boot = BootId(rand::random());
@@ -82,7 +82,7 @@ fn engine(store: Arc<dyn Store>) -> Engine {
 /// Returns a data directory with `CLOSED_HUBS` closed hubs, and one with a session.
 async fn stored_hubs() -> TempDir {
     let directory = TempDir::new().unwrap();
-    let engine = engine(Arc::new(store(directory.path()).await));
+    let engine = engine(Arc::new(store(directory.path()).await), CLOSE_IMMEDIATELY);
     for number in 0..CLOSED_HUBS {
         engine.get_or_create_hub(&closed_hub(number)).await.unwrap();
     }
@@ -93,14 +93,17 @@ async fn stored_hubs() -> TempDir {
     directory
 }
 
-/// Starts an engine on a slow store, and waits until it is ready.
+/// Starts an engine on a slow store, and waits until it is ready. To that engine, each hub seems to have been used recently.
 async fn restart(directory: &TempDir) -> (Engine, Arc<WatchedStore>) {
     let store = Arc::new(WatchedStore {
         inner: store(directory.path()).await,
         opened: Mutex::default(),
         is_slow: watch::Sender::new(true),
     });
-    let engine = engine(Arc::clone(&store) as Arc<dyn Store>);
+    let engine = engine(
+        Arc::clone(&store) as Arc<dyn Store>,
+        HubRetention::default(),
+    );
     let starts = engine.start_stored_hubs().await.unwrap();
     let ready = tokio::time::timeout(TEST_TIMEOUT, starts.wait()).await;
     ready.expect("readiness has waited for a closed hub");
@@ -155,7 +158,10 @@ async fn each_closed_hub_starts_once_and_is_closed_again_without_a_sweep() {
 async fn a_hub_that_was_opened_again_does_not_count_as_closed() {
     let directory = stored_hubs().await;
     let store = Arc::new(store(directory.path()).await);
-    let engine = engine(Arc::clone(&store) as Arc<dyn Store>);
+    let engine = engine(
+        Arc::clone(&store) as Arc<dyn Store>,
+        HubRetention::default(),
+    );
     assert_eq!(store.closed_hubs().await.unwrap().len(), CLOSED_HUBS);
     engine.get_or_create_hub(&closed_hub(0)).await.unwrap();
     // A crash would leave the files as they are now.
