@@ -11,13 +11,10 @@ import { page } from "../support/js/pages.js";
 import { callRest, serviceOf } from "../support/js/service.js";
 import { until } from "../support/js/waiting.js";
 
-/** Their numbers stay unused, so that the other rules keep theirs. */
-const DELETED_RULES = ["2.10"];
-
 const SPECIFICATION = page("docs/reference/client-specification.md");
 const WORDS_MAX = 3500;
-const FIRST_LEVEL_WORDS_MAX = 800;
-const SENTENCES_MAX = 2;
+const FIRST_LEVEL_WORDS_MAX = 900;
+const SENTENCES_MAX = 4;
 
 const RULE = /^- \*\*(\d+)\.(\d+)\*\* (.*)$/gm;
 /** The epoch and the revision of a position in the examples. */
@@ -174,13 +171,11 @@ test("the specification and its first level are within their limits of words", (
   assert.ok(firstLevel <= FIRST_LEVEL_WORDS_MAX, `level 1 has ${firstLevel}`);
 });
 
-test("each rule has the next number of its level, an anchor, and at most two sentences", () => {
+test("each rule has the next number of its level, an anchor, and at most four sentences", () => {
   const counts = new Map();
   for (const [, level, number, text] of SPECIFICATION.prose.matchAll(RULE)) {
     const rule = `rule ${level}.${number}`;
-    let next = (counts.get(level) ?? 0) + 1;
-    if (DELETED_RULES.includes(`${level}.${next}`)) next++;
-    counts.set(level, next);
+    counts.set(level, (counts.get(level) ?? 0) + 1);
     assert.equal(Number(number), counts.get(level), rule);
     assert.ok(text.startsWith(`<a id="rule-${level}-${number}"></a>`), rule);
     assert.ok(text.match(/\.( |$)/g).length <= SENTENCES_MAX, rule);

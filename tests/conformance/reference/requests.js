@@ -135,16 +135,16 @@ export class Requests {
   #outcomeAfterLoss(request, { tombstone, hadBadFrame }) {
     const { breaks, level } = this.#client;
     const { ackId } = request;
-    const isSuspect = level >= 2 && hadBadFrame && !breaks("2.8");
+    const isSuspect = level >= 2 && hadBadFrame;
     if (!isPublish(request)) {
       const wasExecuted = this.#wasExecuted(request, tombstone);
-      if (isSuspect && !wasExecuted) return "BadRequest";
+      if (isSuspect && !wasExecuted && !breaks("2.10")) return "BadRequest";
       return breaks("2.9") ? "unknown" : undefined;
     }
     if (level < 2) return breaks("1.15") ? undefined : "unknown";
     const isKnown = tombstone && ackId >= (tombstone.knownFrom ?? 0);
     if (!isKnown) return breaks("2.7") ? undefined : "unknown";
-    if (isSuspect) return "BadRequest";
+    if (isSuspect && !breaks("2.8")) return "BadRequest";
     if (ackId < this.#lastSuccess && !breaks("2.6")) return "unknown";
     return breaks("2.5") ? "unknown" : undefined;
   }

@@ -190,7 +190,7 @@ const TOMBSTONES = [
     },
   })),
   {
-    rule: "2.8",
+    rule: "2.10",
     title: "a join that was not executed fails too",
     async run(stage) {
       const { client, otherPlain, tap } = stage;
