@@ -225,6 +225,10 @@ const ACCEPTED = {
     [equal(3, 3), got(3), LOSS, got(3), got(3), read(4)],
   ],
   "a gap without history": [[LOSS, sent(3), GAP, read(4)], PLAIN],
+  "a gap in a group whose join was unanswered at the loss": [
+    [read(1), LOSS, sent(2), GAP, READY, read(3)],
+    { first: [] },
+  ],
   "a gap beyond history": [
     [LOSS, [3, 4, 5, 6].map((id) => sent(id)), GAP, read(7)],
   ],

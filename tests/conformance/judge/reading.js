@@ -106,6 +106,10 @@ function causeOf(reader, time, run) {
   const loss = run.between("sessionEnd", settledAt, time);
   if (!loss) return undefined;
   if (group.historyMax === 0) return "no history";
+  const isJoining = !group.inToken && loss.time < readyAt(reader);
+  if (isJoining && lastMessageOf(reader, loss.time)) {
+    return "a join that was unanswered at the loss";
+  }
 
   const needed = ["history"];
   if (group.inToken) needed.push("tokenHistory");
