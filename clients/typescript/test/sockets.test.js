@@ -8,6 +8,7 @@ import { fileStore, memoryStore, SessionLostError } from "oncewire-client";
 import { Gateway } from "../../../tests/support/js/gateway.js";
 import { ProxyProcess } from "../../../tests/support/js/proxy.js";
 import { fetchRest } from "../../../tests/support/js/service.js";
+import { Relay } from "./support/relay.js";
 import {
   clientOf,
   collect,
@@ -519,4 +520,21 @@ test("after a rollback that keeps the epoch, a rewound group gets every new mess
     messages.map(({ data }) => data.json.value),
     numbers(70),
   );
+});
+
+test("a refusal that is not the gateway's is an outage", async (t) => {
+  const gateway = await Gateway.start(t, { toml: CONFIG });
+  for (const status of [400, 401, 403]) {
+    await t.test(`status ${status}`, async (t) => {
+      const relay = await Relay.start(t, [gateway]);
+      relay.refusal = status;
+      const client = clientOf(t, relay);
+      const mended = until("more attempts", () => relay.refused > 2).then(() =>
+        relay.mend(),
+      );
+      await within("the start", Promise.all([client.start(), mended]));
+      assert.deepEqual(client.events.error, []);
+      assert.match(client.events.disconnected[0].reason, /not a gateway's/);
+    });
+  }
 });

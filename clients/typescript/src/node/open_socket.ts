@@ -8,7 +8,12 @@ import type { Socket } from "node:net";
 import { takeBackRequire } from "./lend_require.js";
 import WebSocket from "ws";
 
-import { ERROR_CODE_HEADER, hasNoRoute, NO_ROUTE } from "../wire/responses.js";
+import {
+  ERROR_CODE_HEADER,
+  hasNoRoute,
+  isGatewayCode,
+  NO_ROUTE,
+} from "../wire/responses.js";
 import type { OpenSocket } from "../wire/socket.js";
 import { OFFER, useSynchronousZlib } from "./compression.js";
 
@@ -28,13 +33,15 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
     transport = response.socket;
   });
   socket.on("unexpected-response", (_, response) => {
-    if (hasNoRoute(response.statusCode, response.headers[ERROR_CODE_HEADER])) {
-      // Without a status, this is an outage and not a refusal.
+    const code = response.headers[ERROR_CODE_HEADER];
+    if (hasNoRoute(response.statusCode, code)) {
       failure = NO_ROUTE;
       return socket.terminate();
     }
-    status = response.statusCode;
-    failure = `HTTP status ${status}`;
+    failure = `HTTP status ${response.statusCode}`;
+    // Only the gateway can refuse a client. Without a status, this is an outage.
+    if (isGatewayCode(code)) status = response.statusCode;
+    else failure += ", which is not a gateway's";
     // The gateway explains a refusal in plain text. The error page of a proxy
     // may quote the URL, and so the access token.
     if (!response.headers["content-type"]?.startsWith("text/plain")) {

@@ -23,8 +23,8 @@ export interface SocketListener {
   onOpen(): void;
   onMessage(encoded: Encoded): void;
   /**
-   * `status` is the HTTP status of a refused handshake, if the platform reveals
-   * it.
+   * `status` is that of a handshake which the gateway has refused, if the
+   * platform reveals it.
    */
   onClose(code: number, reason: string, status?: number): void;
 }
