@@ -162,6 +162,7 @@ export class OncewireClient {
       onBacklog: (backlog) => this.#events.emit("backlog", backlog),
       clientId: () => this.#session.clientId,
       onSkipped: (places) => this.#groups.skipTo(places),
+      onDropped: () => this.#groups.onMessagesDropped(),
       onStoreLost: () => this.#groups.onStoreLost(),
     });
     this.#groups = this.#newGroups();
@@ -367,9 +368,11 @@ export class OncewireClient {
    * A page, or a client that has called `group`, `subscribe` or `watch`, need
    * not read messages. It keeps that many for the next iteration. If it has
    * dropped some, or the previous client has stopped with them, that iteration
-   * throws the same error.
+   * throws the same error. Its groups cause no event `gap` until the first call.
    */
   messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
+    // The store, which may have gaps of the previous client, is read by then.
+    this.#started.promise.then(() => this.#groups.onMessagesCalled(), ignore);
     return cancellable((signal) => this.#messages(signal));
   }
 
@@ -842,7 +845,7 @@ export class OncewireClient {
     // An input that came again could have its effect twice.
     for (const { watermark } of inputs) this.#inbox.onCommitted(watermark);
     const dropped = this.#inbox.onSessionLost();
-    const { names: groups, notRejoined } = this.#groups;
+    const groups = this.#groups.names;
     for (const { group } of inputs) {
       if (group !== undefined) this.#groups.onInputUnknown(group);
     }
@@ -851,12 +854,11 @@ export class OncewireClient {
     this.#watchers.onSessionLost();
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
-    this.#events.emit("sessionLost", {
+    this.#reporter.onSessionLost({
       connectionId,
       reason,
       unknown,
       groups,
-      notRejoined,
       dropped,
     });
   }
@@ -882,7 +884,7 @@ export class OncewireClient {
     const owner: GroupsOwner = {
       onMessage: (frame, _, gaps) =>
         this.#inbox.push(this.#router.toGroupMessage(frame, gaps)),
-      onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
+      onGap: (gap, isShown) => this.#reporter.onGap(gap, isShown),
       storePlace: (name, place) => this.#inbox.storePlace(name, place),
       storedId: () => this.#inbox.storedId,
       afterMessage: (id, action) => this.#inbox.afterMessage(id, action),
@@ -900,8 +902,9 @@ export class OncewireClient {
         const { groups = [], removals } = frame;
         this.#session.claim(url);
         this.#session.noteRemovals(removals);
-        const lost = this.#groups.onRenewed(frame);
-        this.#events.emit("renewed", { groups, lost });
+        this.#groups.onRenewed(frame);
+        this.#events.emit("renewed", { groups });
+        this.#groups.reportGaps();
       },
       onRefused: (reason) => this.#onRefused(new HandshakeError(401, reason)),
       onError: (error) => this.#onUrlError(error),

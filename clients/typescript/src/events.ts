@@ -2,6 +2,7 @@
  * The application's listeners. Their exceptions must not leave a frame half
  * handled.
  */
+import { HOOK } from "./base/hook.js";
 import type { ClientEvents } from "./options.js";
 
 type EventName = keyof ClientEvents;
@@ -12,7 +13,7 @@ const EVENT_NAMES: EventName[] = [
   "connected",
   "disconnected",
   "sessionLost",
-  "rejoined",
+  "gap",
   "renewed",
   "backlog",
   "error",
@@ -27,7 +28,7 @@ const TIME = /\d{4}-\d\d-\d\dT[\d:.]+Z/g;
 
 export class Events {
   readonly #listeners = new Map<EventName, Set<(event: any) => void>>();
-  /** The errors that were logged since the client last connected or renewed. */
+  /** What was logged since the client last connected or renewed. */
   readonly #logged = new Set<string>();
 
   /** Adds a listener, and returns the function that removes it. */
@@ -46,8 +47,20 @@ export class Events {
     return () => void listeners.delete(listener);
   }
 
+  /** Whether the application listens. The listeners of hooks don't count. */
   hasListener(name: EventName): boolean {
-    return Boolean(this.#listeners.get(name)?.size);
+    const listeners = [...(this.#listeners.get(name) ?? [])];
+    return listeners.some((listener) => !(HOOK in listener));
+  }
+
+  /**
+   * Warns of an event that has no listener. The events that follow one connect or
+   * renewal are a burst, and only the first of them is logged.
+   */
+  warnIfUnheard(name: EventName, warning: string): void {
+    if (this.hasListener(name) || this.#logged.has(name)) return;
+    this.#logged.add(name);
+    console.warn(`oncewire-client: ${warning}`);
   }
 
   emit<Name extends EventName>(name: Name, event: ClientEvents[Name]): void {

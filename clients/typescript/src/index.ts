@@ -16,7 +16,8 @@ export {
 } from "./base/errors.js";
 export type { Metadata, StreamPosition } from "./wire/frames.js";
 export type { Group } from "./groups/group.js";
-export type { JoinOptions, Rejoined } from "./groups/join.js";
+export type { Gap } from "./groups/gaps.js";
+export type { JoinOptions } from "./groups/join.js";
 export type {
   Backlog,
   Envelope,

@@ -1,6 +1,7 @@
 /** The options, results and events of `OncewireClient`. */
 import type { Backlog, Message } from "./groups/inbox.js";
-import type { JoinResult, Rejoined } from "./groups/join.js";
+import type { Gap } from "./groups/gaps.js";
+import type { JoinResult } from "./groups/join.js";
 import type { UrlResult } from "./link/token_route.js";
 import type {
   MessageOptions,
@@ -219,11 +220,6 @@ export interface SessionLost {
    */
   groups: string[];
   /**
-   * The other groups that have delivered messages, because your server had added
-   * the session to them. It must add the new session again. Up to 1,000.
-   */
-  notRejoined: string[];
-  /**
    * The number of unread messages that were dropped, because there were as many
    * as an outbox holds.
    */
@@ -266,21 +262,26 @@ export interface ClientEvents {
   disconnected: { code: number; reason: string };
   /**
    * The session can't be resumed, and its undelivered messages are gone. The
-   * client opens a new one.
+   * client opens a new one, and continues its `groups`. Nothing continues sends
+   * to the user or the connection, or a group that your server has added the
+   * session to. Without a listener, a warning goes to the console.
    */
   sessionLost: SessionLost;
   /**
-   * The new session continues one of the lost session's groups. After a
-   * restart, it may be repeated. It also comes if a renewal may have taken a
-   * group away, and another has given it back.
+   * Messages of a group may be missing. With `error`, the client is now out of
+   * the group. Without, the session is in it, and the group's next message has
+   * yet to come, so what you load now lacks nothing that you won't get.
+   *
+   * The gaps of `messages()` come only once it has been called. After a restart,
+   * one may be repeated. Without a listener, a warning goes to the console.
    */
-  rejoined: Rejoined;
+  gap: Gap;
   /**
    * The gateway has accepted the token of a resume, which may be a new one. The
-   * session is in `groups`. The handles and joins of the `lost` ones have ended.
-   * A swap of up to 2 s has no `disconnected` and `connected`.
+   * session is in `groups`. A swap of up to 2 s has no `disconnected` and
+   * `connected`.
    */
-  renewed: { groups: string[]; lost: string[] };
+  renewed: { groups: string[] };
   /**
    * The unprocessed messages have reached half of the gateway's default limit:
    * 15,000 messages or 16 MiB.

@@ -1,10 +1,11 @@
 /**
- * Tells the application whether the client has a socket. It keeps a short swap
- * of sockets for a renewal to itself.
+ * Tells the application whether the client has a socket, and what it has missed.
+ * It keeps a short swap of sockets for a renewal to itself.
  */
 import type { Events } from "./events.js";
+import type { Gap } from "./groups/gaps.js";
 import type { SocketEnd } from "./link/connection.js";
-import type { ClientEvents, Status } from "./options.js";
+import type { ClientEvents, SessionLost, Status } from "./options.js";
 import { NO_ROUTE } from "./wire/responses.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./wire/socket.js";
 
@@ -46,6 +47,24 @@ export class Reporter {
       this.#swapTimer ??= setTimeout(() => this.#report(end), SWAP_MS_MAX);
     }
     if (!this.#swapTimer || end.code === CLOSE_SESSION_ENDED) this.#report(end);
+  }
+
+  /** With `isShown`, a hook or a watch has shown the gap. */
+  onGap(gap: Gap, isShown = false): void {
+    const group = JSON.stringify(gap.group);
+    const warning = gap.error
+      ? `the client is out of the group ${group} (${gap.error.message}). Handle that in client.on("gap", ...)`
+      : `messages of ${group}, and perhaps of other groups, may be missing. Reload your data in client.on("gap", ...). A history rule makes gaps rare`;
+    if (!isShown) this.#events.warnIfUnheard("gap", warning);
+    this.#events.emit("gap", gap);
+  }
+
+  onSessionLost(event: SessionLost): void {
+    this.#events.warnIfUnheard(
+      "sessionLost",
+      `the session is lost (${event.reason}), and with it any sends to its user or connection, and the groups that your server has added. Reload that data in client.on("sessionLost", ...)`,
+    );
+    this.#events.emit("sessionLost", event);
   }
 
   /** With a wrong address, the client would otherwise wait in silence. */

@@ -51,12 +51,12 @@ test("a send with a filter does not overtake the rewind of a rejoin", async (t) 
   await until("both frames", () => client.frames("message").length === 2);
   relay.mend();
   relay.cut();
-  await until("the rejoin", () => client.events.rejoined.length > 0);
+  await until("the rejoin", () => client.rejoined.length > 0);
   await send(group, "third");
   await until("the last message", () => textsOf(messages).includes("third"));
 
   assert.deepEqual(textsOf(messages), ["first", "third"]);
-  assert.deepEqual(client.events.rejoined, [{ group, complete: false }]);
+  assert.deepEqual(client.events.gap, [{ group }]);
 });
 
 test("a consumer's stored place does not pass an unprocessed send with a filter", async (t) => {
@@ -75,11 +75,9 @@ test("a consumer's stored place does not pass an unprocessed send with a filter"
   await first.close();
 
   const second = await connect(t, undefined, options);
-  const { rejoined } = second.events;
-  await until("the rejoins", () => rejoined.length === 2);
-  assert.equal(
-    rejoined.find(({ group }) => group === groups[0]).complete,
-    false,
+  collect(second);
+  await until("the gap", () =>
+    second.events.gap.some(({ group }) => group === groups[0]),
   );
 });
 
@@ -98,9 +96,10 @@ test("a token that is refused after a restart causes no gap", async (t) => {
   });
   let isRenewed = false;
   second.on("renewed", () => (isRenewed = true));
+  collect(second);
   await second.start();
   await until("the renewal", () => isRenewed);
-  assert.deepEqual(second.events.rejoined, []);
+  assert.deepEqual(second.events.gap, []);
 });
 
 for (const way of ["join", "token"]) {
@@ -118,7 +117,7 @@ for (const way of ["join", "token"]) {
     const messages = collect(client);
     if (way === "join") await client.join(group);
 
-    const { rejoined } = client.events;
+    const { rejoined } = client;
     for (const [index, texts] of [["missed"], [], ["last"]].entries()) {
       relay.refusal = "reset";
       await endSession(client.connectionId);
@@ -128,7 +127,7 @@ for (const way of ["join", "token"]) {
     }
     await until("the last message", () => textsOf(messages).includes("last"));
     assert.deepEqual(textsOf(messages), ["missed", "last"]);
-    assert.deepEqual(rejoined, Array(3).fill({ group, complete: true }));
+    assert.deepEqual(client.events.gap, []);
   });
 }
 

@@ -77,10 +77,7 @@ async function readerOf(t) {
       assert.deepEqual(valuesOf(group), values, group);
   }
   const rejoined = (times) =>
-    until(
-      "the rejoins",
-      () => client.events.rejoined.length >= times * GROUPS.length,
-    );
+    until("the rejoins", () => client.rejoined.length >= times * GROUPS.length);
   return { gateway, relay, client, handle, publish, assertHas, rejoined };
 }
 
@@ -103,7 +100,10 @@ test("after a new epoch", { concurrency: 4 }, async (t) => {
     await publish(5);
     await assertHas(numbers(5));
     assert.equal(handle.gaps, 1);
-    assert.ok(client.events.rejoined.every(({ complete }) => !complete));
+    assert.deepEqual(
+      new Set(client.events.gap.map(({ group }) => group)),
+      new Set(GROUPS),
+    );
   });
 
   add("a reader gets revisions that the old epoch had too", async (t) => {

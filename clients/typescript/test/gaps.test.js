@@ -2,9 +2,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, describe, test } from "node:test";
-import { fileURLToPath } from "node:url";
 
-import { build } from "esbuild";
 import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 import WebSocket from "ws";
@@ -13,6 +11,7 @@ import { accept, Application } from "../../../tests/support/js/application.js";
 import { Gateway } from "../../../tests/support/js/gateway.js";
 import { Relay } from "./support/relay.js";
 import { collect, CONFIG, connect, until, within } from "./support/scene.js";
+import { watchTimeline } from "./support/timeline.js";
 
 const SEND = "webpubsub.sendToGroup";
 const JOIN = "webpubsub.joinLeaveGroup";
@@ -122,26 +121,6 @@ async function open(client, group, options) {
   return handle;
 }
 
-/** The external store behind `useMessages`, `useStream` and the AI hooks. */
-async function watchTimeline(t, client, group, rewind) {
-  const entry = new URL("../src/react/timeline.ts", import.meta.url);
-  const core = { path: import.meta.resolve("oncewire-client"), external: true };
-  const setup = (plugin) =>
-    plugin.onResolve({ filter: /^\.\.\/index\.js$/ }, () => core);
-  const { outputFiles } = await build({
-    entryPoints: [fileURLToPath(entry)],
-    bundle: true,
-    format: "esm",
-    write: false,
-    plugins: [{ name: "core", setup }],
-  });
-  const code = encodeURIComponent(outputFiles[0].text);
-  const { Source } = await import(`data:text/javascript,${code}`);
-  const source = new Source(client, group, rewind);
-  t.after(source.subscribe(() => {}));
-  return source.snapshot;
-}
-
 /** Checks that the list has 1 and 3, and knows of the gap between them. */
 async function assertListHasGap(snapshot) {
   await until("the list", () => snapshot().messages.length === 2);
@@ -189,9 +168,7 @@ describe("a lost renewed", { concurrency: true }, () => {
         () => (claims.groups = [group]),
       );
       assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
-      assert.deepEqual(scene.client.events.rejoined, [
-        { group, complete: false },
-      ]);
+      assert.deepEqual(scene.client.events.gap, [{ group }]);
       await assertListHasGap(snapshot);
 
       await scene.renewAfter(() => scene.relay.cut());
@@ -219,10 +196,11 @@ describe("a lost renewed", { concurrency: true }, () => {
     relay.mend();
 
     const options = { getUrl, store: afterKill, acknowledge };
-    for (const expected of [[{ group: groups[0], complete: false }], []]) {
+    for (const expected of [[{ group: groups[0] }], []]) {
       const client = await connect(t, undefined, options);
+      collect(client);
       await until("the renewal", () => client.frames("system").some(isRenewed));
-      assert.deepEqual(client.events.rejoined, expected);
+      assert.deepEqual(client.events.gap, expected);
       await client.suspend();
     }
   });
@@ -321,7 +299,7 @@ describe("a lost renewed", { concurrency: true }, () => {
       await renewAfter(() => relay.mend());
       await loseRenewedAfter(revoke);
       await renewAfter(() => relay.mend());
-      assert.deepEqual([handle.gaps, client.events.rejoined], [0, []]);
+      assert.deepEqual([handle.gaps, client.events.gap], [0, []]);
     });
   }
 });
@@ -475,10 +453,11 @@ test("messages() is told if a new session's token no longer names its group", as
     await scene.loseSession();
     // The groups are no longer the client's, so this loss reports nothing.
     await scene.loseSession();
-    const reports = scene.client.events.rejoined.map(
-      ({ group, complete, error }) => [group, complete, error?.code],
-    );
-    const expected = groups.map((group) => [group, false, "Forbidden"]);
+    const reports = scene.client.events.gap.map(({ group, error }) => [
+      group,
+      error?.code,
+    ]);
+    const expected = groups.map((group) => [group, "Forbidden"]);
     assert.deepEqual(reports, expected);
   }
 });
@@ -560,8 +539,7 @@ test("messages() repeats nothing if a new session has its group only by the toke
   await scene.loseSession(() => send(group, 2));
   await send(group, 3);
   assert.deepEqual(await all.got(3), [1, 2, 3]);
-  const rejoined = client.events.rejoined.find((one) => one.group === group);
-  assert.deepEqual(rejoined, { group, complete: true });
+  assert.ok(!client.events.gap.some((gap) => gap.group === group));
 });
 
 test("a handle that is opened between two sessions gets its rewind, and not also that of messages()", async (t) => {

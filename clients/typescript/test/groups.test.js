@@ -77,12 +77,12 @@ test("group handles", async (t) => {
   async function loseSession(route, client, meanwhile) {
     const [plug, before] = [
       await unplug(route, client),
-      client.events.rejoined.length,
+      client.rejoined.length,
     ];
     await serviceOf(gateway).closeConnection(client.connectionId);
     await meanwhile();
     await plug();
-    await until("the rejoin", () => client.events.rejoined.length > before);
+    await until("the rejoin", () => client.rejoined.length > before);
   }
 
   for (const protocol of PROTOCOLS) {
@@ -127,10 +127,7 @@ test("group handles", async (t) => {
           messages.map(({ data }) => data.json).join(""),
           /^2?34567$/,
         );
-        assert.deepEqual(
-          [late.gaps, client.events.rejoined],
-          [0, [{ group, complete: true }]],
-        );
+        assert.deepEqual([late.gaps, client.events.gap], [0, []]);
         const { body } = await fetchRest(
           gateway,
           "GET",
@@ -195,7 +192,7 @@ test("group handles", async (t) => {
         await handle.ready;
         const counts = [];
         client.on("connected", () => counts.push(handle.gaps));
-        client.on("rejoined", () => counts.push(handle.gaps));
+        client.on("gap", () => counts.push(handle.gaps));
         for (const _ of numbers(3)) await loseSession(route, client, () => {});
         assert.deepEqual(counts, [0, 1, 1, 2, 2, 3]);
       }
@@ -252,11 +249,8 @@ test("group handles", async (t) => {
         publishAll(producer, "kept.quiet", [4]),
       );
       await assertValues(messages, [4]);
-      await until("the rejoins", () => client.events.rejoined.length === 2);
-      assert.deepEqual(
-        new Set(client.events.rejoined),
-        new Set(groups.map((group) => ({ group, complete: true }))),
-      );
+      await until("the rejoins", () => client.rejoined.length === 2);
+      assert.deepEqual(client.events.gap, []);
     },
   );
 
@@ -266,11 +260,12 @@ test("group handles", async (t) => {
       const route = await deployment.route();
       const getUrl = t.mock.fn(() => urlOf(route, { groups: ["plain"] }));
       const client = await connect(t, route, { getUrl });
+      collect(client);
       await serviceOf(gateway).closeConnection(client.connectionId);
-      await until("the rejoin", () => client.events.rejoined.length > 0);
+      await until("the rejoin", () => client.rejoined.length > 0);
       assert.deepEqual(
-        [client.events.rejoined, getUrl.mock.callCount()],
-        [[{ group: "plain", complete: false }], 2],
+        [client.events.gap, getUrl.mock.callCount()],
+        [[{ group: "plain" }], 2],
       );
     },
   );
@@ -288,11 +283,8 @@ test("group handles", async (t) => {
       await loseSession(route, client, () =>
         publishAll(producer, "mixed", [2]),
       );
-      await until("the rejoins", () => client.events.rejoined.length === 2);
-      assert.deepEqual(client.events.rejoined, [
-        { group: "kept.mixed", complete: true },
-        { group: "mixed", complete: false },
-      ]);
+      await until("the rejoins", () => client.rejoined.length === 2);
+      assert.deepEqual(client.events.gap, [{ group: "mixed" }]);
     },
   );
 
@@ -313,18 +305,8 @@ test("group handles", async (t) => {
         const messages = collect(client);
         await loseSession(route, client, () => publishAll(producer, busy, [1]));
         await assertValues(messages, [1]);
-        await until("the rejoins", () => client.events.rejoined.length === 3);
-        const outcomes = Object.fromEntries(
-          client.events.rejoined.map(({ group, complete }) => [
-            group,
-            complete,
-          ]),
-        );
-        assert.deepEqual(outcomes, {
-          [busy]: true,
-          [silent]: true,
-          [plain]: false,
-        });
+        await until("the rejoins", () => client.rejoined.length === 3);
+        assert.deepEqual(client.events.gap, [{ group: plain }]);
       },
     );
   }
@@ -362,10 +344,7 @@ test("group handles", async (t) => {
       let handle;
       await loseSession(route, client, () => (handle = client.group(group)));
       await handle.ready;
-      assert.deepEqual(
-        [handle.gaps, client.events.rejoined],
-        [0, [{ group, complete: true }]],
-      );
+      assert.deepEqual([handle.gaps, client.events.gap], [0, []]);
     },
   );
 

@@ -101,13 +101,10 @@ for (const protocol of PROTOCOLS) {
       await refused(() => room.setMetadata({ "a b": "" }), /metadata/);
 
       await serviceOf(gateway).closeConnection(client.connectionId);
-      await until("the rejoin", () => client.events.rejoined.length > 0);
+      await until("the rejoin", () => client.rejoined.length > 0);
       await client.publish("g", TEXT);
       assert.deepEqual(client.events.sessionLost[0].groups, ["room.a"]);
-      assert.deepEqual(
-        client.events.rejoined.map(({ group, error }) => [group, error]),
-        [["room.a", undefined]],
-      );
+      assert.deepEqual(client.events.gap, [{ group: "room.a" }]);
       // One is the application's, and one follows the end of the handle.
       const left = client.frames("leaveGroup").map(({ group }) => group);
       assert.deepEqual(left, [" ", ""]);

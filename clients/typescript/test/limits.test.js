@@ -607,7 +607,7 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
       messages.map(({ revision }) => revision),
       [7, 8, 9, 10],
     );
-    assert.deepEqual(client.events.rejoined, [{ group: "g", complete: true }]);
+    assert.deepEqual(client.events.gap, []);
     await client.close();
   }
 });
@@ -680,7 +680,7 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
   peer.position = "e.8";
   peer.socket.close(1008);
   await acceptJoin(2, { position: "e.9", rewound: 3, rewoundAfter: 0 });
-  await until("the event", () => client.events.rejoined.length === 1);
+  await until("the rejoin", () => client.rejoined.length === 1);
   await client.suspend();
 
   const restarted = clientOf(t, undefined, { store, getUrl });

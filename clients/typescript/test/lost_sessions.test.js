@@ -140,7 +140,7 @@ const READERS = {
 };
 
 function gapsOf(client) {
-  return client.events.rejoined.filter(({ complete }) => !complete).length;
+  return client.events.gap.length;
 }
 
 describe("handles and join()", CONCURRENT, () => {
@@ -334,9 +334,7 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
       const { client, messages } = await READERS[how](scene, options);
       await scene.send(3);
       await assertValues(messages, [3]);
-      assert.deepEqual(client.events.rejoined, [
-        { group: scene.group, complete: false },
-      ]);
+      assert.deepEqual(client.events.gap, [{ group: scene.group }]);
     });
   }
 
@@ -474,7 +472,7 @@ describe("a reader's own messages with noEcho", CONCURRENT, () => {
         await scene.kept(count + 2);
         await scene.loseSession(client);
         await within("the outcomes", Promise.all(unanswered));
-        await until("the rejoin", () => client.events.rejoined[round - 1]);
+        await until("the rejoin", () => client.rejoined[round - 1]);
       }
       await scene.loseSession(client, () => scene.send(1));
       await assertValues(messages, [1]);
@@ -493,7 +491,7 @@ describe("a reader's own messages with noEcho", CONCURRENT, () => {
       scene.relay.down = (frame) => frame.type !== "message" && frame;
     });
     await scene.loseSession(client);
-    await until("the rejoin", () => client.events.rejoined.length === 1);
+    await until("the rejoin", () => client.rejoined.length === 1);
     await scene.loseSession(client, () => scene.send(2));
     await assertValues(messages, [1, 2]);
   });
@@ -565,7 +563,7 @@ describe("a send that history does not keep", CONCURRENT, () => {
 });
 
 for (const prefix of ["kept", "plain"]) {
-  test(`sessionLost names a ${prefix} group to which the server had added the session`, async (t) => {
+  test(`sessionLost does not list a ${prefix} group that the server had added as continued`, async (t) => {
     const scene = await Scene.start(t, { prefix });
     const [joined, named] = [`${scene.group}.joined`, `${scene.group}.named`];
     const client = await scene.connect({ claims: { groups: [named] } });
@@ -577,11 +575,8 @@ for (const prefix of ["kept", "plain"]) {
     }
     await assertValues(collect(client), [0, 1, 2]);
     await scene.loseSession(client);
-    await scene.loseSession(client);
-    assert.deepEqual(
-      client.events.sessionLost.map(({ notRejoined }) => notRejoined),
-      [[scene.group], []],
-    );
+    const [{ groups }] = client.events.sessionLost;
+    assert.deepEqual(groups.sort(), [joined, named]);
   });
 }
 

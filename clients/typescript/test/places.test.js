@@ -45,7 +45,7 @@ async function signIn(t, claims, { hubName = "chat", ...options } = {}) {
   const getUrl = () =>
     hub.clientUrl({ user, endpoint: relay.endpoint, ...claims });
   const client = await connect(t, undefined, { getUrl, ...options });
-  const { rejoined } = client.events;
+  const { rejoined } = client;
 
   /** Ends the session while the link is down, and mends the link. */
   async function endSession(meanwhile) {
@@ -64,7 +64,16 @@ async function signIn(t, claims, { hubName = "chat", ...options } = {}) {
   }
 
   const send = (group, json) => hub.publish(group, { json });
-  return { client, hub, relay, rejoined, send, endSession, loseSession };
+  return {
+    client,
+    hub,
+    relay,
+    rejoined,
+    gaps: client.events.gap,
+    send,
+    endSession,
+    loseSession,
+  };
 }
 
 const read = (handle) => collect({ messages: () => handle });
@@ -116,7 +125,7 @@ for (const [way, open] of Object.entries(READERS)) {
         messages.slice(0, 6).map(({ position }) => position),
         [0, 1, 2, 3, 4, 5].map((part) => `${first}.${part}`),
       );
-      assert.deepEqual(scene.rejoined, [{ group, complete: true }]);
+      assert.deepEqual(scene.gaps, []);
     });
 
     test("continues within a stream whose text is too long for one message", async (t) => {
@@ -137,7 +146,7 @@ for (const [way, open] of Object.entries(READERS)) {
       const text = messages.map(({ data }) => data.text).join("");
       assert.ok(text === parts.join(""), `${text.length} characters`);
       assert.equal(scene.client.frames("message").length, messages.length);
-      assert.ok(scene.rejoined.every(({ complete }) => complete));
+      assert.deepEqual(scene.gaps, []);
     });
 
     test("has no gap if only its last message has left the history", async (t) => {
@@ -151,7 +160,7 @@ for (const [way, open] of Object.entries(READERS)) {
       });
       assert.deepEqual(await dataIn(hub, group), numbers(20));
       assert.deepEqual(await valuesUpTo(20, messages), [0, ...numbers(20)]);
-      assert.deepEqual(scene.rejoined, [{ group, complete: true }]);
+      assert.deepEqual(scene.gaps, []);
     });
 
     test("joins again under a new ack id if its continuation's ack is lost", async (t) => {
@@ -165,7 +174,7 @@ for (const [way, open] of Object.entries(READERS)) {
       relay.mend();
       await send(group, 3);
       assert.deepEqual(await valuesUpTo(3, messages), [1, 2, 3]);
-      assert.deepEqual(scene.rejoined, [{ group, complete: true }]);
+      assert.deepEqual(scene.gaps, []);
       const joins = client.frames("joinGroup").filter(({ rewind }) => rewind);
       assert.notEqual(joins.at(-1).ackId, joins[0].ackId);
     });
@@ -202,10 +211,7 @@ for (const protocol of PROTOCOLS) {
       await send(groups[1], 2);
     }, 2);
     assert.deepEqual(await valuesUpTo(2, messages), [1, 2]);
-    assert.deepEqual(
-      scene.rejoined,
-      groups.map((group) => ({ group, complete: true })),
-    );
+    assert.deepEqual(scene.gaps, []);
   });
 }
 
@@ -218,10 +224,7 @@ test("a gap in one of a token's groups is none in the others", async (t) => {
     await send(groups[1], "spared");
   }, 2);
   await valuesUpTo("spared", messages);
-  assert.deepEqual(
-    scene.rejoined.map(({ complete }) => complete),
-    [false, true],
-  );
+  assert.deepEqual(scene.gaps, [{ group: groups[0] }]);
 });
 
 test("100 groups of a token that have missed more than an outbox holds have gaps, and the session lasts", async (t) => {
@@ -241,15 +244,15 @@ test("100 groups of a token that have missed more than an outbox holds have gaps
   );
 
   assert.equal(client.events.sessionLost.length, 1);
-  for (const { group, complete } of scene.rejoined) {
+  const withGaps = new Set(scene.gaps.map(({ group }) => group));
+  for (const group of groups) {
     const values = messages
       .filter((message) => message.group === group)
       .map(({ data }) => data.json);
     assert.deepEqual(values, numbers(31).slice(-values.length));
-    assert.equal(complete, values.length === 31, group);
+    assert.equal(withGaps.has(group), values.length < 31, group);
   }
-  const completes = new Set(scene.rejoined.map(({ complete }) => complete));
-  assert.deepEqual(completes, new Set([true, false]));
+  assert.ok(withGaps.size > 0 && withGaps.size < groups.length);
 });
 
 test("a live message of a group that has yet to continue holds up no other message", async (t) => {
@@ -272,7 +275,7 @@ test("a live message of a group that has yet to continue holds up no other messa
   relay.cut();
   await send(group, 3);
   assert.deepEqual(await valuesUpTo(3, messages), [2, 1, 3]);
-  assert.deepEqual(scene.rejoined, [{ group, complete: true }]);
+  assert.deepEqual(scene.gaps, []);
 });
 
 test("100 groups of a token continue under a rate limit in one session, and before a later publish", async (t) => {
@@ -325,7 +328,11 @@ test("a group that a token names while its last handle leaves it still reaches m
   handle.close();
   await until("the leave", () => client.frames("leaveGroup").length > 0);
   claims.groups = [group];
-  await scene.loseSession();
+  await scene.endSession();
+  const hasRejoined = () =>
+    client.frames("joinGroup").some(({ rewind }) => rewind) &&
+    client.outstanding === 0;
+  await until("the rejoin", hasRejoined);
   await send(group, 1);
   assert.deepEqual(await valuesUpTo(1, messages), [1]);
 });
@@ -358,6 +365,6 @@ test("a join's rewind is reported as a gap if it overtakes a rejoin that was ref
   await until("the rejoin's outcome", () => scene.rejoined.length > 0);
   await send(group, 2);
   assert.deepEqual(await valuesUpTo(2, messages), [1, 2]);
-  assert.deepEqual(scene.rejoined, [{ group, complete: false }]);
+  assert.deepEqual(scene.gaps, [{ group }]);
   assert.equal(result.complete, false);
 });

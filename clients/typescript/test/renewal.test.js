@@ -176,15 +176,17 @@ describe("a renewal", { concurrency: true }, () => {
         await client.watch(handled),
       ];
       await until("the list", () => lostWatch.members.length === 1);
-      const renewals = [];
-      client.on("renewed", ({ lost }) => renewals.push(lost));
+      const messages = client.messages();
 
       await client.change({
         roles: [`${JOIN}.${stays}`, `${JOIN}.${stays}!presence`],
         groups: [added],
       });
       await assert.rejects(next(lost), FORBIDDEN);
-      assert.deepEqual(renewals.flat().sort(), [
+      const losses = client.events.gap.filter(
+        ({ error }) => error?.code === "Forbidden",
+      );
+      assert.deepEqual(losses.map(({ group }) => group).sort(), [
         handled,
         `${handled}!presence`,
         joined,
@@ -195,11 +197,11 @@ describe("a renewal", { concurrency: true }, () => {
         ["Forbidden", [], undefined],
       );
       await assertReceives(staying, stays);
-      await assertReceives(client.messages(), added);
+      await assertReceives(messages, added);
       await assertReceives(await open(client, added), added);
 
       await hub.request("DELETE", `connections/${client.connectionId}`);
-      await until("the rejoins", () => client.events.rejoined.length === 2);
+      await until("the rejoins", () => client.rejoined.length === 2);
       assert.deepEqual(client.events.sessionLost[0].groups.sort(), [
         added,
         stays,

@@ -147,7 +147,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
     await service.closeConnection(client.connectionId);
     await meanwhile();
     await plug();
-    await until("the rejoin", () => client.events.rejoined.length > 0);
+    await until("the rejoin", () => client.rejoined.length > 0);
   }
 
   await t.test(
@@ -173,9 +173,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         messages.map(({ data }) => data.json),
         numbers(6),
       );
-      assert.deepEqual(client.events.rejoined, [
-        { group: "kept.gap", complete: true },
-      ]);
+      assert.deepEqual(client.events.gap, []);
     },
   );
 
@@ -197,9 +195,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         messages.map(({ data }) => data.json),
         numbers(30).slice(10),
       );
-      assert.deepEqual(client.events.rejoined, [
-        { group: "kept.long", complete: false },
-      ]);
+      assert.deepEqual(client.events.gap, [{ group: "kept.long" }]);
     },
   );
 
@@ -215,9 +211,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
       await endSession(route, client, () =>
         publishAll(producer, "kept.token", [1]),
       );
-      assert.deepEqual(client.events.rejoined, [
-        { group: "kept.token", complete: true },
-      ]);
+      assert.deepEqual(client.events.gap, []);
       const messages = collect(client);
       await publishAll(producer, "kept.token", [2]);
       await until("the last message", () => messages.at(-1)?.data.json === 2);
@@ -337,8 +331,8 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         );
         await until("the last message", () => messages.at(-1).data.json === 5);
         assert.deepEqual(
-          [messages.map(({ data }) => data.json), client.events.rejoined],
-          [[2, 3, 4, 5], [{ group, complete: true }]],
+          [messages.map(({ data }) => data.json), client.events.gap],
+          [[2, 3, 4, 5], []],
         );
       },
     );
@@ -372,8 +366,8 @@ onEachDeployment("lost sessions", async (t, deployment) => {
           () => client.outstanding === 0 && messages.at(-1)?.data.json === 3,
         );
         assert.deepEqual(
-          [messages.map(({ data }) => data.json), client.events.rejoined],
-          isProcessed ? [[2, 3], []] : [[1, 2, 3], [{ group, complete: true }]],
+          [messages.map(({ data }) => data.json), client.events.gap],
+          isProcessed ? [[2, 3], []] : [[1, 2, 3], []],
         );
       },
     );
@@ -465,9 +459,11 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         ]),
         [3, 4].map((n) => ["publish", "wiped", n, `id-${n}`]),
       );
+      collect(client);
+      await until("the gap", () => client.events.gap.length > 0);
       assert.deepEqual(
-        [lost.groups, client.events.rejoined],
-        [["wiped"], [{ group: "wiped", complete: false }]],
+        [lost.groups, client.events.gap],
+        [["wiped"], [{ group: "wiped" }]],
       );
       assert.deepEqual(await allAfter(), [5, 6]);
 

@@ -653,8 +653,7 @@ describe("a request that ends sessions", { concurrency: true }, () => {
       assert.deepEqual(await scene.received(), [1, 4]);
       assert.equal(client.events.disconnected[0].code, Number(code));
       assert.equal(client.events.sessionLost.length, 1);
-      const rejoined = client.events.rejoined.map(({ group }) => group);
-      assert.deepEqual(rejoined, ["rejoined"]);
+      assert.deepEqual(client.rejoined, ["rejoined"]);
     });
   }
 
@@ -692,7 +691,7 @@ describe("a request that ends sessions", { concurrency: true }, () => {
     scene.mendOnDisconnect();
     scene.track(client.publish("echo", { text: "x".repeat(OUTBOX_BYTES + 1) }));
     assert.deepEqual(await scene.outcomes(), ["duplicate"]);
-    await until("the rejoin", () => client.events.rejoined.length > 0);
+    await until("the rejoin", () => client.rejoined.length > 0);
     assert.equal(client.frames("sendToGroup").length, 1);
   });
 });

@@ -54,7 +54,7 @@ async function serveApplication(t, via) {
 
 /** Runs in each page. `open` makes `client`, whose events go to `events`. `collect` reads an iterable into an array. */
 function prepare() {
-  globalThis.events = { error: [], rejoined: [], disconnected: [] };
+  globalThis.events = { error: [], gap: [], disconnected: [] };
   globalThis.load = async () =>
     (globalThis.library = await import(`${location.origin}/client.js`));
   globalThis.make = ({ isStored, ...claims } = {}) => {
@@ -136,7 +136,7 @@ test("the client in a page", async (t) => {
     );
     await meanwhile();
     await proxy.refuse(0);
-    await page.waitForFunction(() => events.rejoined.length > 0);
+    await page.waitForFunction(() => client.status === "connected");
   }
 
   const withoutLocks = () =>
@@ -511,10 +511,8 @@ test("the client in a page", async (t) => {
       await page.reload();
       await page.evaluate(enter);
       await sleep(page, () => send("nap", [2, 3]));
-      assert.deepEqual(await page.evaluate(() => events.rejoined), [
-        { group: "nap", complete: true },
-      ]);
       await waitForValue(page, "got", 3);
+      assert.deepEqual(await page.evaluate(() => events.gap), []);
       assert.deepEqual(await valuesOf(page, "got"), [2, 3]);
     },
   );
@@ -531,14 +529,10 @@ test("the client in a page", async (t) => {
       await waitForValue(page, "got", 1);
       // The first session has begun without a rewind, and the second with one.
       for (const last of [3, 5]) {
-        await page.evaluate(
-          () => (events.rejoined.length = events.disconnected.length = 0),
-        );
+        await page.evaluate(() => (events.disconnected.length = 0));
         await sleep(page, () => send("token", [last - 1, last]));
-        assert.deepEqual(await page.evaluate(() => events.rejoined), [
-          { group: "token", complete: true },
-        ]);
         await waitForValue(page, "got", last);
+        assert.deepEqual(await page.evaluate(() => events.gap), []);
         assert.deepEqual(await valuesOf(page, "got"), numbers(last));
       }
     },

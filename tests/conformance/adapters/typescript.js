@@ -36,8 +36,6 @@ let started;
 let onProcessed;
 /** By reader, its `handle`, and the `gaps` that have been reported. */
 const handles = new Map();
-/** The groups that a renewal has taken away. If one comes back, that is a gap. */
-const lostGroups = new Set();
 
 function report(event, fields) {
   // Node.js writes to a pipe at once.
@@ -115,14 +113,12 @@ function newClient(settings) {
   client.on("connected", ({ connectionId }) =>
     report("session", { connectionId }),
   );
-  client.on("rejoined", ({ group, complete }) => {
-    if (!complete) report("gap", { group });
+  client.on("gap", ({ group, error }) => {
+    // The protocol has no event for a lost group. Another gap comes if it returns.
+    if (!error) report("gap", { group });
     for (const reader of handles.keys()) reportGaps(reader);
   });
-  client.on("renewed", ({ lost }) => {
-    for (const group of lost) lostGroups.add(group);
-  });
-  for (const name of ["disconnected", "renewed", "rejoined", "sessionLost"]) {
+  for (const name of ["disconnected", "renewed", "gap", "sessionLost"]) {
     client.on(name, (event) => console.error(name, JSON.stringify(event)));
   }
   client.on("error", (error) => console.error(JSON.stringify(String(error))));
@@ -155,7 +151,6 @@ async function start(settings) {
 async function readMessages(isConsumer) {
   for await (const message of client.messages()) {
     const { group, watermark } = message;
-    if (lostGroups.delete(group)) report("gap", { group });
     report("message", { group, watermark, ...contentOf(message) });
     if (!isConsumer) continue;
     await new Promise((resolve) => (onProcessed = resolve));
@@ -210,10 +205,7 @@ async function stop({ endSession }) {
 }
 
 const REQUESTS = {
-  async join({ group }) {
-    const { complete } = await client.join(group);
-    if (complete === false) report("gap", { group });
-  },
+  join: ({ group }) => client.join(group),
   leave: ({ group }) => client.leave(group),
   publish: ({ group, text, noEcho }) =>
     client.publish(group, { text }, { noEcho }),

@@ -2,6 +2,7 @@
 import { cancellable, deferred } from "../base/async.js";
 import { ClosedError } from "../base/errors.js";
 import { Feed } from "../base/feed.js";
+import { HOOK, type HookOptions } from "../base/hook.js";
 import { ASYNC_ITERATOR } from "../base/host.js";
 import type { MessageFrame, Metadata } from "../wire/frames.js";
 import type { Groups } from "./groups.js";
@@ -31,7 +32,7 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
    * How often messages may have been missed: history could not supply all of
    * the rewind, or all since the session was lost or out of the group. It grows
    * once the handle is in the group again, before the next message, and before
-   * `ready` or the client's event `rejoined`. So what you load then lacks nothing
+   * `ready` or the client's event `gap`. So what you load then lacks nothing
    * that the handle won't get.
    */
   readonly gaps: number;
@@ -56,7 +57,7 @@ const GAP = "gap";
 export function openGroup(
   groups: Groups,
   name: string,
-  options: JoinOptions,
+  options: JoinOptions & HookOptions,
   toMessage: (frame: MessageFrame, gapsBefore?: number) => GroupMessage,
 ): Group {
   const ready = deferred<JoinResult>();
@@ -68,17 +69,23 @@ export function openGroup(
     ready.reject(error ?? new ClosedError("the handle is closed"));
     feed.end(error);
   };
+  const tellHook = options[HOOK];
   const handle = groups.open(name, "handle", options, {
+    showsGaps: tellHook !== undefined,
     onJoined({ position, rewound, complete }) {
       if (complete === false) gaps++;
       ready.resolve({ position, rewound, complete });
+      tellHook?.();
     },
     onMessage(frame, bytes, gapsBefore) {
-      if (!feed.push(toMessage(frame, gapsBefore), bytes)) hasOverflowed = true;
+      if (hasOverflowed) return;
+      hasOverflowed = !feed.push(toMessage(frame, gapsBefore), bytes);
+      if (hasOverflowed) handle.onDropped();
     },
     onGap() {
       gaps++;
       feed.push(GAP, 0);
+      tellHook?.();
     },
     onEnd: end,
   });
@@ -119,7 +126,7 @@ export function openGroup(
     name,
     ready: ready.promise,
     get gaps() {
-      return hasOverflowed ? gaps + 1 : gaps;
+      return gaps;
     },
     [ASYNC_ITERATOR]: () => iterate((message) => message),
     streams() {

@@ -15,7 +15,7 @@ import type {
   RenewedFrame,
   Response,
 } from "../wire/frames.js";
-import { AddedGroups } from "./added.js";
+import { type Gap, Gaps } from "./gaps.js";
 import { ORPHANS_KEY, PLACE_KEY_PREFIX } from "./inbox.js";
 import { joinFrame, type JoinOptions } from "./join.js";
 import {
@@ -32,21 +32,24 @@ const START_KEY = "start";
 /** Controls a reader that `Groups.open` has added. */
 export interface Handle {
   setMetadata(metadata: Metadata): Promise<void>;
+  /** The listener could not keep a message. */
+  onDropped(): void;
   close(): void;
 }
 
 export interface GroupsOwner extends Pick<
   Context,
-  "onRejoined" | "storePlace" | "storedId" | "afterMessage"
+  "storePlace" | "storedId" | "afterMessage"
 > {
   /** Takes a message for `messages()`. */
   onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
+  /** See `DueGap.isShown`. */
+  onGap(gap: Gap, isShown?: boolean): void;
 }
 
 export class Groups {
   readonly #context: Context;
   readonly #memberships = new Map<string, Membership>();
-  readonly #added: AddedGroups;
   /**
    * Where the session began. All its messages have this epoch, because a restore
    * ends the session. Absent before the first session.
@@ -82,11 +85,11 @@ export class Groups {
     outlastsClient: boolean,
   ) {
     this.#outlastsClient = outlastsClient;
-    this.#added = new AddedGroups(journal);
     this.#context = {
       ...owner,
       journal,
       requests,
+      gaps: new Gaps(journal, owner.onGap),
       messages: { onMessage: owner.onMessage },
       sessionStart: () => this.#start!,
       takeLostStoreGap: (name) => this.#takeLostStoreGap(name),
@@ -102,13 +105,8 @@ export class Groups {
       .map(({ name }) => name);
   }
 
-  /** The groups that have delivered messages, and that no new session joins. */
-  get notRejoined(): string[] {
-    return this.#added.names.filter((name) => !this.#isAskedFor(name));
-  }
-
   restore(stored: Stored, requests: Request[]): void {
-    this.#added.restore(stored);
+    this.#context.gaps.restore(stored);
     const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
     for (const [name, record] of records) {
       this.#membership(name).restore(
@@ -147,6 +145,18 @@ export class Groups {
     }
   }
 
+  onMessagesCalled(): void {
+    this.#context.gaps.onMessagesCalled();
+  }
+
+  /** `messages()` has dropped some that the application has not had. */
+  onMessagesDropped(): void {
+    for (const membership of this.#memberships.values()) {
+      membership.onMessagesMissed();
+    }
+    this.reportGaps();
+  }
+
   /** The input of a transaction may or may not have had its effect. */
   onInputUnknown(name: string): void {
     this.#memberships.get(name)?.onMessagesMissed();
@@ -169,6 +179,7 @@ export class Groups {
     const membership = this.#memberships.get(name);
     if (membership?.hasHandles) throw mixedUseOf(name);
     membership?.onLeaveCalled();
+    this.#context.gaps.takeLoss(name);
     const request = this.#context.requests.submit({
       type: "leaveGroup",
       group: name,
@@ -191,7 +202,8 @@ export class Groups {
     if (this.#isClosed) {
       listener.onEnd?.(this.#failure);
       const error = this.#failure ?? new ClosedError("the client has stopped");
-      return { setMetadata: () => Promise.reject(error), close: ignore };
+      const setMetadata = () => Promise.reject(error);
+      return { setMetadata, onDropped: ignore, close: ignore };
     }
     const membership = this.#membership(name);
     if (membership.isJoinCalled) throw mixedUseOf(name);
@@ -200,6 +212,7 @@ export class Groups {
     this.#afterRestore(() => membership.joinHandle(reader, frame));
     return {
       setMetadata: (metadata) => this.#setMetadata(name, reader, metadata),
+      onDropped: () => membership.onHandleDropped(reader),
       close: () => membership.closeHandle(reader),
     };
   }
@@ -222,7 +235,6 @@ export class Groups {
     const { messages } = this.#context;
     if (group === undefined) return messages.onMessage(frame, bytes);
     const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
-    if (!precedesLeave && !this.#isAskedFor(group)) this.#added.add(group);
     const position = this.positionOf(frame);
     // Without history, a group that nobody has joined needs no reader.
     if (!position && !this.#memberships.has(group)) {
@@ -251,7 +263,6 @@ export class Groups {
       if (id <= storedId) this.#leftAfter.delete(other);
     }
     this.#leftAfter.set(name, receivedId);
-    this.#added.delete(name);
   }
 
   /** See `Membership.needsNoRight`. */
@@ -259,8 +270,8 @@ export class Groups {
     return this.#memberships.get(name)?.needsNoRight(join) ?? false;
   }
 
-  /** Returns the groups that the application has lost. */
-  onRenewed(frame: RenewedFrame): string[] {
+  /** Call `reportGaps` afterwards. */
+  onRenewed(frame: RenewedFrame): void {
     const { groups = [], named = [], interrupted = [] } = frame;
     const present = new Set(groups);
     for (const name of interrupted) {
@@ -269,14 +280,9 @@ export class Groups {
     for (const name of named) {
       if (present.has(name)) this.#membership(name).onNamed();
     }
-    for (const name of this.#added.names) {
-      if (!present.has(name)) this.#added.delete(name);
-    }
-    const lost = [];
     for (const [name, membership] of [...this.#memberships]) {
-      if (!present.has(name) && membership.onOutside()) lost.push(name);
+      if (!present.has(name)) membership.onOutside();
     }
-    return lost;
   }
 
   /** See `Membership.disown`. */
@@ -296,28 +302,42 @@ export class Groups {
       membership.onSessionLost();
     }
     this.#leftAfter.clear();
-    this.#added.clear();
   }
 
   /** Continues the groups of a lost session, and starts the named ones. */
-  onNewSession({ groups = [], position, rewound }: ConnectedFrame): void {
+  onNewSession(frame: ConnectedFrame): void {
+    const { groups = [], position, rewound, complete } = frame;
+    const isFirst = this.#start === undefined;
     this.#setStart(parsePosition(position!));
     const named = new Set(groups);
     for (const name of named) this.#membership(name);
     // If the URL has asked for a rewind, earlier messages follow. The session's
     // start is then no place, because a reader would drop them.
     const firstPlace = rewound ? undefined : this.#start;
+    // Handles go first. All rewinds share the outbox, and perhaps nobody reads
+    // `messages()`.
+    const wereNamed = new Set<string>();
     for (const [name, membership] of this.#memberships) {
-      membership.onNewSession(named.has(name), firstPlace);
+      if (membership.isNamed) wereNamed.add(name);
+      membership.continueHandles(named.has(name), firstPlace);
+    }
+    for (const [name, membership] of this.#memberships) {
+      membership.continueMessages(wereNamed.has(name), firstPlace);
+      // Later sessions continue from the readers' places instead.
+      if (isFirst && complete === false) membership.onMessagesMissed();
     }
   }
 
-  /** Reports the outcome of each group that does not wait for a rejoin's ack. */
   onAttached(): void {
-    for (const membership of [...this.#memberships.values()]) {
-      membership.reportRejoin();
-    }
+    this.reportGaps();
     this.#leaveUnreadSoon();
+  }
+
+  /** Tells the gap of each group that does not wait for a rejoin's ack. */
+  reportGaps(): void {
+    for (const membership of [...this.#memberships.values()]) {
+      membership.reportGap();
+    }
   }
 
   /**
@@ -325,6 +345,7 @@ export class Groups {
    */
   clear(): void {
     for (const membership of this.#memberships.values()) membership.clear();
+    this.#context.gaps.clear();
   }
 
   /**
@@ -389,10 +410,6 @@ export class Groups {
         membership.leaveIfUnread();
       }
     });
-  }
-
-  #isAskedFor(name: string): boolean {
-    return this.#memberships.get(name)?.isAskedFor ?? false;
   }
 
   #setStart(start: Position | undefined): void {

@@ -127,6 +127,8 @@ export interface InboxOwner {
   clientId(): string;
   /** The previous client has processed more than the store knows. */
   onSkipped(places: Watermark["places"]): void;
+  /** `passUnread` has dropped messages. */
+  onDropped(): void;
   /** The application's watermark is of another store. */
   onStoreLost(): void;
 }
@@ -231,8 +233,11 @@ export class Inbox {
     if (!this.#allowsUnread || this.#iterations.size > 0) return;
     if (this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
     void this.#pass(this.#window.length);
-    if (this.#dropIfFull() > 0) this.#hasDropped = true;
+    const dropped = this.#dropIfFull();
     this.#journal.set(PASSED_KEY, true);
+    if (dropped === 0) return;
+    this.#hasDropped = true;
+    this.#owner.onDropped();
   }
 
   isRedelivery({ sequenceId }: MessageFrame): boolean {

@@ -28,21 +28,6 @@ export interface JoinResult {
   complete?: boolean;
 }
 
-export interface Rejoined {
-  group: string;
-  /**
-   * True if history has filled the gap between the two sessions. False means
-   * that messages may be missing. If a gap shows only in the rewound messages,
-   * a second event with false follows.
-   */
-  complete: boolean;
-  /**
-   * Set if the gateway refused the join, or the new session's token does not
-   * name a group that the old one did. The client is no longer in the group.
-   */
-  error?: Error;
-}
-
 /** Copies the metadata, which the application may change later. */
 export function joinFrame(
   group: string,

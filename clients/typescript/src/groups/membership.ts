@@ -6,7 +6,7 @@
  * Each reader has its own place. In a new session, it continues there by a join
  * of its own, its *rejoin*. That is so for a named group too.
  */
-import { ClosedError, RefusedError } from "../base/errors.js";
+import { ClosedError } from "../base/errors.js";
 import type { Request } from "../requests/request.js";
 import { failureOf, type Requests } from "../requests/requests.js";
 import type { Journal } from "../stores/journal.js";
@@ -17,7 +17,8 @@ import type {
   Response,
   Upstream,
 } from "../wire/frames.js";
-import { groupOf, joinFrame, optionsOf, type Rejoined } from "./join.js";
+import type { DueGap, Gaps } from "./gaps.js";
+import { groupOf, joinFrame, optionsOf } from "./join.js";
 import {
   continuationOf,
   isBeyond,
@@ -35,6 +36,7 @@ export const MEMBERSHIP_KEY_PREFIX = "membership/";
 export interface Context {
   readonly journal: Journal;
   readonly requests: Requests;
+  readonly gaps: Gaps;
   /** The listener of `messages()`. */
   readonly messages: Listener;
   /** Where the session began. */
@@ -47,7 +49,6 @@ export interface Context {
   afterMessage(sequenceId: number, action: () => void): void;
   /** After `Groups.onStoreLost`, returns true once for each group. */
   takeLostStoreGap(name: string): boolean;
-  onRejoined(rejoined: Rejoined): void;
   onHandleClosed(): void;
   /** Nobody has a use for this group any more. */
   onUnused(name: string): void;
@@ -92,7 +93,8 @@ export interface StoredMembership {
   isNamed: boolean;
   messages?: StoredReader;
   metadata?: Metadata;
-  rejoined?: Rejoined;
+  /** True if `messages()` has a gap that has yet to be told. */
+  hasGap?: boolean;
   rewinds: readonly Rewind[];
 }
 
@@ -105,8 +107,8 @@ export class Membership {
   readonly #readers = new Readers();
   #rewinds: readonly Rewind[] = [];
   #metadata: Metadata | undefined;
-  /** The event `rejoined` that is due when all readers have continued. */
-  #rejoined: Rejoined | undefined;
+  /** It is told when all readers have continued, or before the next message. */
+  #gap: DueGap | undefined;
   /** Not stored, because a handle may take over the previous client's join. */
   #lastCall: "join" | "leave" | undefined;
   #restartReport: RestartReport = "nothing";
@@ -131,8 +133,12 @@ export class Membership {
     return this.#isForMessages || this.#readers.has("handle");
   }
 
+  get isNamed(): boolean {
+    return this.#isNamed;
+  }
+
   /** True unless only the server has put the session into the group. */
-  get isAskedFor(): boolean {
+  get #isAskedFor(): boolean {
     return this.#joinedFor !== "nobody" || this.#isNamed || this.#isJoining;
   }
 
@@ -230,11 +236,13 @@ export class Membership {
     const { frame, position } = arrival;
     const rewind =
       position && rewindOf(this.#rewinds, frame.sequenceId, position.revision);
-    for (const reader of this.#readers.all) {
-      if (reader.read(arrival, rewind) !== "gap") continue;
-      this.#noteGap();
-      this.reportRejoin();
-    }
+    const readers = this.#readers.all.filter((reader) =>
+      reader.accept(arrival, rewind),
+    );
+    // The message shows that the session is in the group, also before an ack.
+    const hasGap = this.#gap || readers.some(({ isGapDue }) => isGapDue);
+    if (hasGap && readers.length > 0) this.#tellGap(readers);
+    for (const reader of readers) reader.give(arrival);
     if (this.#readers.messages) this.#storePlace();
   }
 
@@ -252,7 +260,7 @@ export class Membership {
     else if (request.isRejoin) this.#onRejoinOutcome(request, response, reader);
     else this.#onHandleJoinOutcome(request, response, reader);
     this.#store();
-    this.reportRejoin();
+    this.reportGap();
   }
 
   /** True for a handle's join that adds nothing to being in a named group. */
@@ -294,6 +302,7 @@ export class Membership {
     const reader = this.#openMessages();
     this.#joinedFor = "messages";
     this.#noteGapIfStoreLost();
+    if (response.complete === false) this.#noteGap();
     this.#onAccepted(request, response, reader);
   }
 
@@ -301,14 +310,22 @@ export class Membership {
     const { error, position } = ack;
     if (!error) {
       this.#onAccepted(join, ack, reader);
-      reader.reportJoin(ack);
+      this.#reportJoin(reader, ack);
     } else if (error.name === "Forbidden" && this.needsNoRight(join, reader)) {
       if (reader.state === "joining") reader.start();
-      if (reader.place) reader.reportJoin({});
+      if (reader.place) this.#reportJoin(reader, {});
       else this.#submitRejoin(reader);
     } else {
       this.#end(reader, failureOf(error, position));
     }
+  }
+
+  /** Tells a handle that it is in the group. It counts a short rewind itself. */
+  #reportJoin(reader: Reader, ack: Response): void {
+    const hasGap = reader.isGapDue || ack.complete === false;
+    if (hasGap && reader.kind === "handle") this.#dueGap(reader);
+    reader.reportGap();
+    reader.listener.onJoined?.(ack);
   }
 
   #onRejoinOutcome(join: Request, ack: Response, reader: Reader): void {
@@ -339,12 +356,10 @@ export class Membership {
       this.#metadata = undefined;
       return this.#submitRejoin(reader);
     }
-    const failure = failureOf(error);
-    if (reader.isHandle || !this.#isLeaving) {
-      this.#noteGap(reader).error = failure;
-    }
+    reader.noteGap();
     reader.reportGap();
-    this.#end(reader, failure);
+    if (reader.isHandle || !this.#isLeaving) this.#noteLoss(error, reader);
+    this.#end(reader, failureOf(error));
   }
 
   /** Takes the ack of a join that does not continue the reader at its place. */
@@ -415,7 +430,7 @@ export class Membership {
    */
   onInterrupted(): void {
     if (!this.isContinued) return;
-    this.#noteGap();
+    this.onMessagesMissed();
     for (const reader of this.#readers.all) {
       const hasJoined = this.#readers
         .joinsOf(reader)
@@ -424,16 +439,15 @@ export class Membership {
       else reader.onEarlyInterruption();
     }
     this.#store();
-    this.reportRejoin();
   }
 
   /**
    * The session is not in the group. Ends its readers, except for those whose
-   * joins have yet to be answered. Returns true if the application had any.
+   * joins have yet to be answered.
    */
-  onOutside(): boolean {
+  onOutside(): void {
     const message = "the session is no longer in the group";
-    let isLost = false;
+    const refusal = { name: "Forbidden", message };
     for (const reader of this.#readers.all) {
       if (this.#readers.isNew(reader)) {
         reader.onEarlyInterruption();
@@ -441,14 +455,13 @@ export class Membership {
         if (reader.state === "reading") this.#noteGap(reader);
       } else if (reader.state !== "outside") {
         const isWanted = this.#isForMessages && !this.#isLeaving;
-        if (reader.isHandle || isWanted) isLost = true;
-        this.#end(reader, new RefusedError("Forbidden", message));
+        if (reader.isHandle || isWanted) this.#noteLoss(refusal, reader);
+        this.#end(reader, failureOf(refusal));
       }
     }
     this.#releaseHandles();
     if (!this.#isJoining) this.#metadata = undefined;
     this.#store();
-    return isLost;
   }
 
   // From one session to the next
@@ -478,14 +491,17 @@ export class Membership {
     this.#store();
   }
 
-  /** With `isNamed`, the session is in the group from `start` on. */
-  onNewSession(isNamed: boolean, start: Place | undefined): void {
-    const wasNamed = this.#isNamed;
+  /** With `isNamed`, the new session is in the group from `start` on. */
+  continueHandles(isNamed: boolean, start: Place | undefined): void {
     this.#isNamed = isNamed && !this.#readers.has("presence");
-    this.#continueMessages(wasNamed, start);
     for (const reader of this.#readers.handles) {
       this.#continueHandle(reader, start);
     }
+  }
+
+  /** Follows `continueHandles`. `wasNamed` is about the lost session. */
+  continueMessages(wasNamed: boolean, start: Place | undefined): void {
+    this.#continueMessages(wasNamed, start);
     this.#releaseHandles();
     this.#store();
   }
@@ -504,12 +520,9 @@ export class Membership {
       if (!start) this.#submitRejoin(opened);
       this.#noteGapIfStoreLost();
     } else if (wasNamed) {
-      const rejoined = this.#noteGap();
-      this.#closeMessages();
-      // A handle may still get the session into the group.
-      if (this.hasHandles) return;
       const message = "the new session's token does not name the group";
-      rejoined.error = new RefusedError("Forbidden", message);
+      this.#noteLoss({ name: "Forbidden", message });
+      this.#closeMessages();
     } else if (reader?.place && this.#precedesSession(reader.place)) {
       // Only the server had put the lost session into the group.
       reader.state = "outside";
@@ -540,7 +553,6 @@ export class Membership {
   }
 
   #rejoin(reader: Reader): void {
-    this.#rejoined ??= { group: this.name, complete: true };
     reader.state = reader.place ? "continuing" : "reading";
     if (!reader.place) this.#noteGap(reader);
     this.#submitRejoin(reader);
@@ -577,31 +589,67 @@ export class Membership {
     this.#noteGap();
   }
 
-  /** Notes a gap for the event `rejoined`, and for a reader. Returns the event. */
-  #noteGap(reader?: Reader): Rejoined {
-    this.#rejoined ??= { group: this.name, complete: false };
-    this.#rejoined.complete = false;
+  // Gaps
+
+  /** Notes a gap of a reader, or else of `messages()`. */
+  #noteGap(reader?: Reader): void {
     reader?.noteGap();
-    return this.#rejoined;
+    // A handle's gap ends with the handle, but this one must be stored.
+    if (!reader?.isHandle) this.#dueGap();
   }
 
-  /** Reports the outcome for the group, once no reader waits for its own. */
-  reportRejoin(): void {
-    const rejoined = this.#rejoined;
-    if (!rejoined) return;
-    if (this.#readers.isRejoining) return;
-    this.#rejoined = undefined;
-    if (this.#restartReport === "complete" && !rejoined.complete) {
+  /** Notes that a reader, or else `messages()`, has lost the group. */
+  #noteLoss(refusal: ErrorDetail, reader?: Reader): void {
+    this.#dueGap(reader).refusal = refusal;
+    if (!reader?.isHandle) this.#context.gaps.onLost(this.name);
+  }
+
+  /** Returns the gap to tell, with a reader or else `messages()` added to it. */
+  #dueGap(reader?: Reader): DueGap {
+    const gap = (this.#gap ??= {});
+    if (reader?.isHandle) gap.isOfHandles = true;
+    else gap.isOfMessages = true;
+    if (reader?.listener.showsGaps) gap.isShown = true;
+    return gap;
+  }
+
+  /** Tells of a gap, unless a rejoin has yet to end it. */
+  reportGap(): void {
+    if (!this.#readers.isRejoining) this.#tellGap([]);
+  }
+
+  /**
+   * Tells the readers of their gaps, and then the application of one for all. A
+   * handle whose first join has no ack waits, unless it is among `receivers`.
+   */
+  #tellGap(receivers: readonly Reader[]): void {
+    const readers = this.#readers.all.filter(
+      (reader) => !this.#readers.isNew(reader) || receivers.includes(reader),
+    );
+    for (const reader of readers) {
+      // A presence gets a new list instead.
+      if (reader.isGapDue && reader.kind !== "presence") this.#dueGap(reader);
+      reader.reportGap();
+    }
+    const gap = this.#gap;
+    if (!gap) return;
+    this.#gap = undefined;
+    // Another reader has kept the client in the group.
+    if (readers.some(({ state }) => state === "reading")) delete gap.refusal;
+    if (readers.some(({ listener }) => listener.showsGaps)) gap.isShown = true;
+    if (gap.isOfMessages && this.#restartReport === "complete") {
       this.#restartReport = "incomplete";
     }
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
     this.#store();
-    for (const reader of this.#readers.all) reader.reportGap();
-    // A companion group concerns the application only if it is lost.
-    if (rejoined.error || !this.#readers.has("presence")) {
-      this.#context.onRejoined(rejoined);
-    }
+    this.#context.gaps.tell(this.name, gap);
+  }
+
+  /** See `Handle.onDropped`. */
+  onHandleDropped(reader: Reader): void {
+    reader.noteGap();
+    this.#tellGap([reader]);
   }
 
   // From one client to the next
@@ -610,7 +658,7 @@ export class Membership {
     this.#joinedFor = record.joinedFor;
     this.#isNamed = record.isNamed;
     this.#metadata = record.metadata;
-    this.#rejoined = record.rejoined;
+    if (record.hasGap) this.#noteGap();
     this.#rewinds = record.rewinds;
     this.#restartReport = "complete";
     if (!record.messages) return;
@@ -637,8 +685,9 @@ export class Membership {
   onRestored(hasOrphans: boolean): void {
     const reader = this.#readers.messages;
     if (!reader) return;
-    const isInterrupted = hasOrphans || this.#rejoined !== undefined;
-    const isWanted = this.#isForMessages || reader.state === "continuing";
+    const isContinuing = reader.state === "continuing";
+    const isInterrupted = hasOrphans || isContinuing || this.#gap !== undefined;
+    const isWanted = this.#isForMessages || isContinuing;
     if (!isInterrupted || !isWanted) return;
     this.#rejoin(reader);
     this.#store();
@@ -649,7 +698,7 @@ export class Membership {
     this.#closeMessages();
     this.#releaseHandles();
     this.#metadata = undefined;
-    this.#rejoined = undefined;
+    this.#gap = undefined;
     this.#store();
   }
 
@@ -666,7 +715,7 @@ export class Membership {
   #store(): void {
     this.#storePlace();
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
-    if (!this.isAskedFor && this.#readers.all.length === 0 && !this.#rejoined) {
+    if (!this.#isAskedFor && this.#readers.all.length === 0 && !this.#gap) {
       this.#context.onUnused(this.name);
       this.#context.journal.set(key, undefined);
       return;
@@ -680,7 +729,7 @@ export class Membership {
         skipThrough: reader.skipThrough,
       },
       metadata: this.#metadata,
-      rejoined: this.#rejoined && { ...this.#rejoined, error: undefined },
+      hasGap: this.#gap?.isOfMessages,
       rewinds: this.#rewinds,
     };
     this.#context.journal.set(key, record);
@@ -693,6 +742,7 @@ export class Membership {
   // Readers and their requests
 
   #openMessages(): Reader {
+    if (this.#context.gaps.takeLoss(this.name)) this.#noteGap();
     return this.#readers.openMessages(this.#context.messages);
   }
 

@@ -207,6 +207,7 @@ export class Watchers {
       "presence",
       {},
       {
+        showsGaps: true,
         onJoined() {
           isJoined = true;
           joined.resolve();

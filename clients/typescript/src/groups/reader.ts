@@ -44,6 +44,8 @@ export type ReaderState =
 
 /** Receives what a reader reads. */
 export interface Listener {
+  /** True if it shows its gaps to the user, so that they need no warning. */
+  readonly showsGaps?: boolean;
   /** `gaps` counts the calls of `onGap` so far. */
   onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
   /** The reader is in its group. Only the first call has the join's result. */
@@ -111,34 +113,40 @@ export class Reader {
     return this.#hasRead;
   }
 
+  get isGapDue(): boolean {
+    return this.#isGapDue;
+  }
+
   /** True while its join with a rewind has no ack. */
   get awaitsRewind(): boolean {
     return this.state === "waiting" || this.state === "continuing";
   }
 
   /**
-   * Gives a message to the listener if it is new. `rewind` is the one that the
-   * message is part of. Returns `"gap"` if earlier messages may be missing.
+   * Returns true if a message is new, and moves the place over it. Call `give`
+   * then. `rewind` is the one that the message is part of.
    */
-  read(arrival: Arrival, rewind?: Rewind): "gap" | void {
-    const { frame, bytes, position, precedesLeave } = arrival;
-    if (this.state === "closed" || this.awaitsRewind) return;
-    if (frame.sequenceId <= this.skipThrough) return;
-    if (!position) {
-      // A handle would miss what followed the leave, and count no gap.
-      if (!precedesLeave || !this.isHandle) this.#give(frame, bytes);
-      return;
-    }
+  accept(arrival: Arrival, rewind?: Rewind): boolean {
+    const { frame, position, precedesLeave } = arrival;
+    if (this.state === "closed" || this.awaitsRewind) return false;
+    if (frame.sequenceId <= this.skipThrough) return false;
+    // A handle would miss what followed the leave, and count no gap.
+    if (!position) return !precedesLeave || !this.isHandle;
 
-    if (this.state === "joining") return;
-    if (rewind && rewind.readerId !== this.id) return;
+    if (this.state === "joining") return false;
+    if (rewind && rewind.readerId !== this.id) return false;
     const { place } = this;
-    if (place && !rewind?.mayRepeat && !isBeyond(position, place)) return;
-    const hasGap = place !== undefined && skipsStart(position, place);
-    if (hasGap) this.noteGap();
+    if (place && !rewind?.mayRepeat && !isBeyond(position, place)) return false;
+    if (place && skipsStart(position, place)) this.noteGap();
     this.place = placeAfter(position, place);
-    this.#give(frame, bytes);
-    if (hasGap) return "gap";
+    return true;
+  }
+
+  give({ frame, bytes }: Arrival): void {
+    // A listener of the event `gap` may have closed it.
+    if (this.state === "closed") return;
+    this.#hasRead = true;
+    this.listener.onMessage(frame, bytes, this.#gaps);
   }
 
   /** Starts to read at `place`, or else at the next live message. */
@@ -190,17 +198,5 @@ export class Reader {
     this.#isGapDue = false;
     this.#gaps++;
     this.listener.onGap?.();
-  }
-
-  /** Tells the listener that it is in the group. */
-  reportJoin(response: Response): void {
-    this.reportGap();
-    this.listener.onJoined?.(response);
-  }
-
-  #give(frame: MessageFrame, bytes: number): void {
-    this.reportGap();
-    this.#hasRead = true;
-    this.listener.onMessage(frame, bytes, this.#gaps);
   }
 }

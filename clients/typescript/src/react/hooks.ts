@@ -8,6 +8,8 @@ import {
   useSyncExternalStore,
 } from "react";
 
+import { ignore } from "../base/async.js";
+import { HOOK } from "../base/hook.js";
 import { checkOptions } from "../base/arguments.js";
 import type { Group, Member, Metadata, StreamText } from "../index.js";
 import type { Entry } from "./entries.js";
@@ -184,7 +186,8 @@ function useMembership(
     let isCurrent = true;
     const send = async () => {
       if (handle.current) return handle.current.setMetadata(JSON.parse(text));
-      const joining = client.group(group, { metadata: JSON.parse(text) });
+      const options = { metadata: JSON.parse(text), [HOOK]: ignore };
+      const joining = client.group(group, options);
       handle.current = joining;
       try {
         await joining.ready;

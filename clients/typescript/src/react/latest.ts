@@ -1,6 +1,8 @@
 /** The hook for a group's newest message. */
 import { useEffect, useMemo, useState } from "react";
 
+import { ignore } from "../base/async.js";
+import { HOOK } from "../base/hook.js";
 import {
   ClosedError,
   type Group,
@@ -82,8 +84,9 @@ class Follower {
     this.#client = client;
     this.#group = group;
     this.#onChange = onChange;
+    const onSessionLost = Object.assign(() => this.#leave(), { [HOOK]: true });
     this.#listeners = [
-      client.on("sessionLost", () => this.#leave()),
+      client.on("sessionLost", onSessionLost),
       client.on("connected", () => this.#join()),
       // Only a handle tells why the client has stopped.
       client.on("status", (status) => status === "closed" && this.#join()),
@@ -100,7 +103,8 @@ class Follower {
   #join(): void {
     if (this.#handle) return;
     try {
-      this.#handle = this.#client.group(this.#group, { rewind: 1 });
+      const options = { rewind: 1, [HOOK]: ignore };
+      this.#handle = this.#client.group(this.#group, options);
       void this.#read(this.#handle);
     } catch (error) {
       this.#fail(error as Error);

@@ -2,9 +2,11 @@
  * A group's entries as an external store. All readers of a group that ask for
  * the same rewind share one.
  */
+import { HOOK, type HookOptions } from "../base/hook.js";
 import {
   ClosedError,
   type Group,
+  type JoinOptions,
   type JoinResult,
   type OncewireClient,
 } from "../index.js";
@@ -131,7 +133,6 @@ class Timeline {
   snapshot = LOADING;
   readonly #entries = new Entries();
   readonly #group: Group;
-  readonly #stopListening: () => void;
   #timer?: ReturnType<typeof setTimeout>;
   #isLoading = true;
   /** The numbers of messages that have arrived, and that the rewind brings. */
@@ -149,20 +150,16 @@ class Timeline {
   #historyError?: Error;
 
   constructor(client: OncewireClient, group: string, rewind: number) {
-    // A group without history refuses every rewind.
-    this.#group = client.group(group, rewind > 0 ? { rewind } : {});
-    this.#stopListening = client.on("rejoined", (rejoined) => {
-      if (rejoined.group !== group) return;
-      // The rest of the rewind may now come in fewer messages, or not at all.
-      if (this.#joinPosition !== undefined) this.#isLoading = false;
-      this.#noteGaps();
-      this.#notifySoon();
-    });
+    const options: JoinOptions & HookOptions = {
+      // A group without history refuses every rewind.
+      rewind: rewind > 0 ? rewind : undefined,
+      [HOOK]: () => this.#onContinued(),
+    };
+    this.#group = client.group(group, options);
     void this.#read();
   }
 
   close(): void {
-    this.#stopListening();
     this.#group.close();
   }
 
@@ -210,6 +207,13 @@ class Timeline {
     // After any other gap than that of a short rewind, the rewind may not come.
     const isInterrupted = this.#group.gaps > (complete === false ? 1 : 0);
     if (isInterrupted || this.#count >= rewound) this.#isLoading = false;
+    this.#noteGaps();
+    this.#notifySoon();
+  }
+
+  #onContinued(): void {
+    // The rest of the rewind may now come in fewer messages, or not at all.
+    if (this.#joinPosition !== undefined) this.#isLoading = false;
     this.#noteGaps();
     this.#notifySoon();
   }

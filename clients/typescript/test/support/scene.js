@@ -63,6 +63,32 @@ export async function urlOf(via, claims = {}) {
   ).url;
 }
 
+/**
+ * Returns an array that gets a lost session's group when all its joins in the next session have their answers. A
+ * complete continuation has no event, so the frames must show it.
+ */
+function rejoinsOf(client) {
+  const rejoined = [];
+  const joins = new Map();
+  let lost = new Set();
+  client.on("sessionLost", ({ groups }) => {
+    lost = new Set(groups);
+    joins.clear();
+  });
+  client.on("frame", ({ frame }) => {
+    if (frame.type === "joinGroup") joins.set(frame.ackId, frame.group);
+    if (frame.type !== "ack") return;
+    const group = joins.get(frame.ackId);
+    joins.delete(frame.ackId);
+    const isFinal =
+      !["Duplicate", "InternalServerError"].includes(frame.error?.name) &&
+      !frame.duplicate;
+    if (!isFinal || [...joins.values()].includes(group)) return;
+    if (lost.delete(group)) rejoined.push(group);
+  });
+  return rejoined;
+}
+
 /** A client that is closed after the test. `events` has its events by name, and `sent` the frames that it has written. */
 export function clientOf(t, via, { claims, ...options } = {}) {
   const client = new OncewireClient({
@@ -74,7 +100,7 @@ export function clientOf(t, via, { claims, ...options } = {}) {
     "connected",
     "disconnected",
     "sessionLost",
-    "rejoined",
+    "gap",
     "status",
     "backlog",
     "error",
@@ -87,6 +113,7 @@ export function clientOf(t, via, { claims, ...options } = {}) {
     client.events.frame
       .map(({ frame }) => frame)
       .filter((frame) => frame.type === type);
+  client.rejoined = rejoinsOf(client);
   t.after(() => client.close({ graceSeconds: 0 }));
   return client;
 }
