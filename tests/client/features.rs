@@ -286,18 +286,8 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
     hub.end_session(&events.connection_id().await).await;
     hub.publish("kept.a", ["7", "end"]).await;
     hub.cut().await;
-    events
-        .wait_for(|event| {
-            matches!(
-                event,
-                Event::Rejoined {
-                    is_complete: true,
-                    ..
-                }
-            )
-        })
-        .await;
     assert_eq!(texts_until_end(&client).await, numbers(4..8));
+    events.assert_no_gap();
 
     let other = hub.bystander(&[]).await;
     with_timeout(other.join_with_rewind("kept.a", &position))
@@ -309,7 +299,7 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
     hub.site.wipe().await;
     hub.publish("kept.a", ["before the rejoin"]).await;
     hub.cut().await;
-    assert!(!events.is_rejoin_complete().await);
+    assert_eq!(events.gap().await, ("kept.a".into(), None));
     hub.publish("kept.a", ["after the rejoin", "end"]).await;
     assert_eq!(
         texts_until_end(&client).await,
@@ -330,9 +320,9 @@ async fn a_rejoin_of_a_group_in_the_token_fills_the_gap(hub: &mut Hub) {
         Events::connect(hub.builder_for(&Token::user("ann").group("kept.a"))).await;
     with_timeout(client.join("kept.a")).await.unwrap();
     end_session_with_gap(hub, &mut events).await;
-    assert!(events.is_rejoin_complete().await);
     hub.publish("kept.a", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, ["gap"]);
+    events.assert_no_gap();
 }
 
 async fn connect_with_store(hub: &Hub) -> (Client, Events) {
@@ -355,7 +345,7 @@ async fn a_rejoin_after_a_restart_repeats_nothing(hub: &mut Hub) {
     end_session_with_gap(hub, &mut events).await;
 
     let (client, mut events) = connect_with_store(hub).await;
-    assert!(!events.is_rejoin_complete().await);
+    assert_eq!(events.gap().await, ("kept.a".into(), None));
     hub.publish("kept.a", ["new", "end"]).await;
     assert_eq!(texts_until_end(&client).await, ["new"]);
 }
@@ -366,11 +356,14 @@ async fn a_restart_reports_the_unprocessed_messages_of_a_lost_session(hub: &mut 
     hub.publish("kept.a", ["unprocessed"]).await;
     drop(with_timeout(client.next_message()).await.unwrap());
     end_session_with_gap(hub, &mut events).await;
-    assert!(events.is_rejoin_complete().await);
+    events.connection_id().await;
+    // Its ack follows that of the rejoin.
+    with_timeout(client.publish("other", "")).await.unwrap();
+    events.assert_no_gap();
     with_timeout(client.suspend()).await.unwrap();
 
     let (client, mut events) = connect_with_store(hub).await;
-    assert!(!events.is_rejoin_complete().await);
+    assert_eq!(events.gap().await, ("kept.a".into(), None));
     hub.publish("kept.a", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, ["gap"]);
 }

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use oncewire_client::{Acknowledge, Builder, Client, Content, Event, FileStore, Message};
+use oncewire_client::{
+    Acknowledge, Builder, Client, Content, ErrorName, Event, FileStore, Message,
+};
 use oncewire_proxy::Direction;
 use parking_lot::Mutex;
 
 use super::support::{Events, Hub, Setup, numbers, run, run_with, texts_until_end};
-use crate::support::{HUB, Token, with_timeout};
+use crate::support::{HUB, LogCapture, Token, wait_until, with_timeout};
 
 scenarios!(
     a_transaction_of_equal_messages_continues_where_it_was_cut,
@@ -27,20 +29,6 @@ async fn next(client: &Client) -> Message {
 async fn end_session(hub: &Hub, events: &mut Events) {
     hub.set_refusing(true);
     hub.end_session(&events.connection_id().await).await;
-}
-
-/// Returns the next `count` rejoins, each with whether it is complete, sorted by group.
-async fn rejoins(events: &mut Events, count: usize) -> Vec<(String, bool)> {
-    let mut rejoins = Vec::new();
-    for _ in 0..count {
-        let rejoin = events.find(|event| match event {
-            Event::Rejoined { group, is_complete } => Some((group.to_string(), is_complete)),
-            _ => None,
-        });
-        rejoins.push(rejoin.await);
-    }
-    rejoins.sort();
-    rejoins
 }
 
 async fn publish_six_equal_messages(hub: &Hub) {
@@ -65,7 +53,6 @@ async fn a_transaction_of_equal_messages_continues_where_it_was_cut(hub: &mut Hu
         .await;
     hub.cut().await;
 
-    assert!(events.is_rejoin_complete().await);
     for part in 0..6 {
         let message = next(&client).await;
         let end = format!(".{}.{part}", message.revision().unwrap());
@@ -73,6 +60,7 @@ async fn a_transaction_of_equal_messages_continues_where_it_was_cut(hub: &mut Hu
     }
     hub.publish("kept.a", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, [""; 0]);
+    events.assert_no_gap();
 }
 
 async fn a_position_inside_a_transaction_brings_the_rest_of_it(hub: &mut Hub) {
@@ -111,9 +99,9 @@ async fn a_stream_continues_where_it_was_cut(hub: &mut Hub) {
         assert_eq!(message.stream().unwrap().number, number);
         assert_eq!(message.text(), Some("missed"));
     }
-    assert!(events.is_rejoin_complete().await);
     with_timeout(stream.end()).await.unwrap();
     assert!(next(&client).await.stream().unwrap().is_end);
+    events.assert_no_gap();
 }
 
 async fn a_last_message_that_has_aged_out_is_no_gap(hub: &mut Hub) {
@@ -124,8 +112,8 @@ async fn a_last_message_that_has_aged_out_is_no_gap(hub: &mut Hub) {
     end_session(hub, &mut events).await;
     hub.publish("short", ["missed", "end"]).await;
     hub.cut().await;
-    assert!(events.is_rejoin_complete().await);
     assert_eq!(texts_until_end(&client).await, ["missed"]);
+    events.assert_no_gap();
 }
 
 async fn a_missed_message_that_has_aged_out_is_a_gap(hub: &mut Hub) {
@@ -134,7 +122,7 @@ async fn a_missed_message_that_has_aged_out_is_a_gap(hub: &mut Hub) {
     end_session(hub, &mut events).await;
     hub.publish("short", ["lost", "missed", "end"]).await;
     hub.cut().await;
-    assert!(!events.is_rejoin_complete().await);
+    assert_eq!(events.gap().await, ("short".into(), None));
     assert_eq!(texts_until_end(&client).await, ["missed"]);
 }
 
@@ -145,11 +133,10 @@ async fn the_groups_of_a_token_continue_without_a_role(hub: &mut Hub) {
     hub.publish("kept.a", ["missed"]).await;
     hub.cut().await;
 
-    let expected = [("kept.a", true), ("kept.b", true), ("plain", false)];
-    let expected = expected.map(|(group, is_complete)| (group.to_owned(), is_complete));
-    assert_eq!(rejoins(&mut events, 3).await, expected);
+    assert_eq!(events.gap().await, ("plain".into(), None));
     hub.publish("plain", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, ["missed"]);
+    events.assert_no_gap();
 }
 
 async fn a_rejoin_whose_ack_is_lost_repeats_nothing(hub: &mut Hub) {
@@ -168,9 +155,9 @@ async fn a_rejoin_whose_ack_is_lost_repeats_nothing(hub: &mut Hub) {
     hub.publish("kept.a", numbers(3..6)).await;
     hub.cut().await;
 
-    assert!(events.is_rejoin_complete().await);
     hub.publish("kept.a", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, numbers(0..6));
+    events.assert_no_gap();
 }
 
 #[test]
@@ -194,15 +181,15 @@ fn a_hundred_groups_that_missed_more_than_an_outbox_holds_have_gaps_and_keep_the
         hub.cut().await;
 
         let connection_id = events.connection_id().await;
-        let rejoins = rejoins(&mut events, 100).await;
-        assert!(rejoins.iter().any(|(_, is_complete)| !is_complete));
+        // The groups are continued in the order of their names, and this is the last.
+        while events.gap().await != ("kept.99".into(), None) {}
         hub.rest("HEAD", &format!("connections/{connection_id}"), "")
             .await;
     });
 }
 
 #[test]
-fn a_group_that_the_next_token_does_not_name_has_a_gap() {
+fn a_group_that_the_next_token_does_not_name_has_a_gap_then_and_when_it_is_back() {
     run(Setup::Json, async |hub| {
         let token = Arc::new(Mutex::new(Token::user("ann").group("kept.a")));
         let current = Arc::clone(&token);
@@ -211,10 +198,53 @@ fn a_group_that_the_next_token_does_not_name_has_a_gap() {
         *token.lock() = Token::user("ann").group("kept.b");
         hub.end_session(&events.connection_id().await).await;
 
-        assert_eq!(rejoins(&mut events, 1).await, [("kept.a".into(), false)]);
+        let forbidden = Some(ErrorName::Forbidden);
+        assert_eq!(events.gap().await, ("kept.a".into(), forbidden));
         hub.publish("kept.a", ["not a member"]).await;
         hub.publish("kept.b", ["end"]).await;
         assert_eq!(texts_until_end(&client).await, [""; 0]);
+
+        *token.lock() = Token::user("ann").group("kept.a").group("kept.b");
+        hub.rest("POST", "users/ann/:closeConnections", "").await;
+        assert_eq!(events.gap().await, ("kept.a".into(), None));
+        hub.publish("kept.a", ["back", "end"]).await;
+        assert_eq!(texts_until_end(&client).await, ["back"]);
+        events.assert_no_gap();
+    });
+}
+
+#[test]
+fn a_refused_rejoin_is_a_gap_with_its_error() {
+    run(Setup::Json, async |hub| {
+        let token = Arc::new(Mutex::new(Token::user("ann")));
+        let current = Arc::clone(&token);
+        let builder = hub.builder_with(move || current.lock().clone());
+        let (client, mut events) = Events::connect(builder).await;
+        with_timeout(client.join("kept.a")).await.unwrap();
+        *token.lock() = Token::bare().named("ann");
+        hub.end_session(&events.connection_id().await).await;
+
+        let forbidden = Some(ErrorName::Forbidden);
+        assert_eq!(events.gap().await, ("kept.a".into(), forbidden));
+    });
+}
+
+#[test]
+fn without_a_callback_a_lost_session_and_its_gaps_are_one_warning_each() {
+    run(Setup::Json, async |hub| {
+        let capture = LogCapture::start();
+        let count = |text| capture.log().text().matches(text).count();
+        let token = Token::user("ann").group("a").group("b").group("c");
+        let client = with_timeout(hub.builder_for(&token).connect())
+            .await
+            .unwrap();
+        for losses in 1..=2 {
+            hub.rest("POST", "users/ann/:closeConnections", "").await;
+            wait_until(async || count("Handle Event::SessionLost") == losses).await;
+            // Its ack follows those of the rejoins.
+            with_timeout(client.publish("other", "")).await.unwrap();
+            assert_eq!(count("Handle Event::Gap"), losses);
+        }
     });
 }
 
@@ -228,9 +258,9 @@ fn the_rewind_in_a_url_is_not_repeated_in_the_next_session() {
         assert_eq!(texts_until_end(&client).await, ["early"]);
         hub.end_session(&events.connection_id().await).await;
 
-        assert!(events.is_rejoin_complete().await);
         hub.publish("kept.a", ["late", "end"]).await;
         assert_eq!(texts_until_end(&client).await, ["late"]);
+        events.assert_no_gap();
     });
 }
 
@@ -263,10 +293,7 @@ fn a_restart_without_the_session_reports_a_gap_in_the_groups_of_the_token() {
         hub.publish("kept.named", ["missed"]).await;
 
         let (_client, mut events) = Events::connect(consumer(hub, "store")).await;
-        assert_eq!(
-            rejoins(&mut events, 1).await,
-            [("kept.named".into(), false)]
-        );
+        assert_eq!(events.gap().await, ("kept.named".into(), None));
     });
 }
 
@@ -286,8 +313,8 @@ fn the_watermark_of_another_store_is_a_gap_in_each_group() {
         });
         assert_eq!(lost.await, watermark.connection_id);
         with_timeout(client.join("kept.joined")).await.unwrap();
-        let expected = [("kept.joined".into(), false), ("kept.named".into(), false)];
-        assert_eq!(rejoins(&mut events, 2).await, expected);
+        assert_eq!(events.gap().await, ("kept.named".into(), None));
+        assert_eq!(events.gap().await, ("kept.joined".into(), None));
 
         // The watermark of an earlier session of the same store proves nothing.
         hub.publish("kept.named", ["processed"]).await;

@@ -200,17 +200,7 @@ async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub
     let (client, mut events) = Events::connect(builder(hub)).await;
     assert!(!client.is_resumed());
     assert_eq!(unknown_texts(&mut events).await, numbers(3..6));
-    events
-        .wait_for(|event| {
-            matches!(
-                event,
-                Event::Rejoined {
-                    is_complete: false,
-                    ..
-                }
-            )
-        })
-        .await;
+    assert_eq!(events.gap().await.1, None);
     with_timeout(client.suspend()).await.unwrap();
 
     // The new session numbers its messages from 1 again, so the old watermark must not hide them.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use oncewire_client::{Builder, Client, Event, Protocol};
+use oncewire_client::{Builder, Client, ErrorName, Event, Protocol};
 use oncewire_proxy::{Action, Direction, Proxy};
 use oncewire_soak::Gateway;
 use serde_json::Value;
@@ -420,13 +420,23 @@ impl Events {
         self.find(|event| is_wanted(&event).then_some(())).await;
     }
 
-    /// Returns whether the next rejoin is complete.
-    pub async fn is_rejoin_complete(&mut self) -> bool {
+    /// Returns the group of the next gap, and the name of its error.
+    pub async fn gap(&mut self) -> (String, Option<ErrorName>) {
         self.find(|event| match event {
-            Event::Rejoined { is_complete, .. } => Some(is_complete),
+            Event::Gap { group, error } => {
+                Some((group.to_string(), error.and_then(|error| error.name())))
+            }
             _ => None,
         })
         .await
+    }
+
+    /// Skips the events so far, none of which may be a gap. A gap would have come before its group's next message.
+    #[track_caller]
+    pub fn assert_no_gap(&mut self) {
+        while let Ok(event) = self.0.try_recv() {
+            assert!(!matches!(event, Event::Gap { .. }), "{event:?}");
+        }
     }
 
     /// Returns the id of the next new session.

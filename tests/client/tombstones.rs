@@ -553,6 +553,6 @@ fn a_rejoin_is_incomplete_after_a_send_that_history_does_not_keep() {
             .await;
         hub.cut().await;
 
-        assert!(!events.is_rejoin_complete().await);
+        assert_eq!(events.gap().await, ("kept.a".into(), None));
     });
 }

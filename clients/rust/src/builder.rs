@@ -183,7 +183,7 @@ impl Builder {
     }
 
     /// Calls `callback` with each event. It runs in the client's task, so it must not block. Without a
-    /// callback, the events that need attention are logged as warnings, through `tracing`.
+    /// callback, gaps, lost sessions and failures are logged as warnings, through `tracing`.
     pub fn on_event(mut self, callback: impl FnMut(Event) + Send + 'static) -> Self {
         self.on_event = Some(Box::new(callback));
         self

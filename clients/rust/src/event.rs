@@ -7,6 +7,11 @@ use oncewire_common::wire::{AckError, ConnectionId, GroupName, Upstream, UserId}
 
 use crate::error::{ConnectError, Error};
 
+const GAP_WARNING: &str = "messages of this group, and perhaps of others, may be missing. Handle Event::Gap in \
+                           Builder::on_event to reload your data, or give the group a longer history";
+const SESSION_LOST_WARNING: &str = "the session is lost, with any messages to the user or the connection, and the groups \
+                                    that the server has added. Handle Event::SessionLost in Builder::on_event";
+
 /// A change in the client's state, for [`Builder::on_event`](crate::Builder::on_event).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -27,9 +32,11 @@ pub enum Event {
     ConnectFailed(Arc<ConnectError>),
     /// The gateway has accepted a resume. Nothing was lost.
     Resumed,
-    /// The session has ended, so messages may be missing. This is reported before the store forgets the
-    /// session, so a crash can repeat the report but not lose it. It is also reported for the session of another
-    /// store's [watermark](crate::Builder::watermark).
+    /// The session has ended. What was sent to the user or the connection may be missing, and the new session is not
+    /// in the groups that the server has added it to over REST. Other groups are continued, or get a [`Gap`](Self::Gap).
+    ///
+    /// This is reported before the store forgets the session, so a crash can repeat the report but not lose it. It is
+    /// also reported for the session of another store's [watermark](crate::Builder::watermark).
     SessionLost {
         /// The id of the lost session.
         connection_id: ConnectionId,
@@ -40,25 +47,26 @@ pub enum Event {
         /// still outstanding were not executed, and are sent in the next session.
         unknown: Vec<Upstream>,
     },
-    /// A group has been continued after a lost session. Each group gets this if the application has joined it, or the
-    /// token names it.
-    Rejoined {
+    /// Messages of a group may be missing, so the application should reload its data. This covers the groups that the
+    /// application has joined, and those that the token names. It has these causes:
+    ///
+    /// * After a lost session, the group's history does not supply all that was published meanwhile. For example, it
+    ///   does not keep a send with a filter.
+    /// * A session is lost before a process that has started from a store has received a message of the group.
+    /// * An earlier process has ended before it had processed a lost session's messages.
+    /// * The [watermark](crate::Builder::watermark) is from another store.
+    /// * The new session may not be in the group, or an earlier one was not.
+    Gap {
         /// The group.
         group: GroupName,
-        /// True if the group's history supplies all messages that were published between the loss of the session
-        /// and the rejoin. False means that some may be missing, such as a send with a filter, which history does
-        /// not keep. It is also false in these cases:
-        ///
-        /// * The process has started from a store, and has yet to receive a message of the group.
-        /// * An earlier process has ended before it had processed a lost session's messages.
-        /// * The [watermark](crate::Builder::watermark) is from another store.
-        /// * Only the lost session's token has named the group, so the new session is not in it.
-        is_complete: bool,
+        /// The reason why the client is now out of the group, such as `Forbidden`. If this is `None`, the session is
+        /// in the group, and the event comes before the group's next message.
+        error: Option<Error>,
     },
     /// A request was refused for now, and will be sent again.
     Retrying(AckError),
     /// A request has failed for which nobody waits: it is from an earlier process, its future was dropped, or
-    /// it was to rejoin a group.
+    /// it was to restore the metadata of a group's member.
     Failed {
         /// The request.
         request: Box<Upstream>,
@@ -77,19 +85,40 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns true for the events that an application should not overlook.
-    pub(crate) fn is_warning(&self) -> bool {
+    /// Returns true for the other events, beside gaps and lost sessions, that an application should not overlook.
+    fn is_warning(&self) -> bool {
         if let Self::ConnectFailed(error) = self {
             // The URL or its token may be wrong.
             return matches!(**error, ConnectError::NoRoute) || error.is_final();
         }
         matches!(
             self,
-            Self::SessionLost { .. }
-                | Self::Failed { .. }
-                | Self::Backlog { .. }
-                | Self::StoreFailed(_)
+            Self::Failed { .. } | Self::Backlog { .. } | Self::StoreFailed(_)
         )
+    }
+}
+
+/// Logs the events of a client that has no callback for them.
+#[derive(Default)]
+pub(crate) struct EventLog {
+    /// One lost session can leave a gap in each of many groups, so only the first of those is a warning.
+    has_warned_of_gap: bool,
+}
+
+impl EventLog {
+    pub fn write(&mut self, event: &Event) {
+        match event {
+            Event::Gap { .. } if !self.has_warned_of_gap => {
+                self.has_warned_of_gap = true;
+                tracing::warn!(?event, "{GAP_WARNING}");
+            }
+            Event::SessionLost { .. } => {
+                self.has_warned_of_gap = false;
+                tracing::warn!(?event, "{SESSION_LOST_WARNING}");
+            }
+            _ if event.is_warning() => tracing::warn!(?event, "oncewire client"),
+            _ => tracing::debug!(?event, "oncewire client"),
+        }
     }
 }
 

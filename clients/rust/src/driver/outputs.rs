@@ -351,7 +351,7 @@ impl Driver {
             is_for_application = !self.watchers.on_message(group, &message.payload.bytes)
                 && self
                     .groups
-                    .accept(&self.session, group, sequence_id, &message);
+                    .accept(&mut self.session, group, sequence_id, &message);
             position = self.groups.position_of(&message);
         }
         let received = Received {

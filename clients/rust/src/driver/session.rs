@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::command::{Ack, Capacity, Reply};
 use crate::error::Error;
-use crate::event::Event;
+use crate::event::{Event, EventLog};
 use crate::lease::Moment;
 use crate::settings::Settings;
 use crate::watermark::Watermark;
@@ -82,6 +82,7 @@ pub(super) struct Session {
     /// True if the state has changed since the last write to the store began.
     pub is_dirty: bool,
     on_event: Option<EventCallback>,
+    log: EventLog,
     /// Time zero on the protocol's clock.
     started_at: Instant,
 }
@@ -124,6 +125,7 @@ impl Session {
             effects: Vec::new(),
             is_dirty: false,
             on_event,
+            log: EventLog::default(),
             started_at: Instant::now(),
         }
     }
@@ -247,8 +249,7 @@ impl Session {
     pub fn emit(&mut self, event: Event) {
         match &mut self.on_event {
             Some(on_event) => on_event(event),
-            None if event.is_warning() => tracing::warn!(?event, "oncewire client"),
-            None => tracing::debug!(?event, "oncewire client"),
+            None => self.log.write(&event),
         }
     }
 

@@ -50,7 +50,8 @@ pub(super) struct Group {
     /// The `rewoundAfter` of the last rewind that the application has asked for in this session, or 0. That rewind
     /// goes back, so the messages before it don't count for the place.
     pub asked_after: SequenceId,
-    /// True if the application has yet to be told of a gap that no rejoin can fill.
+    /// True if the application has yet to be told of a gap that no rejoin can fill. If the session is out of the
+    /// group, that waits until it is back.
     pub has_gap: bool,
 }
 
@@ -92,24 +93,21 @@ impl Group {
         }
     }
 
-    /// Handles the ack of the rejoin, and returns whether nothing is missing. Returns `None`, and changes nothing,
-    /// if some of the rewind has been dropped, as when an earlier try has taken effect in spite of its error.
-    pub fn on_rejoined(&mut self, ack: &Ack, last_dropped: SequenceId) -> Option<bool> {
+    /// Handles the ack of the rejoin. Changes nothing if some of the rewind has been dropped, as when an earlier try
+    /// has taken effect in spite of its error.
+    pub fn on_rejoined(&mut self, ack: &Ack, last_dropped: SequenceId) {
         let after = ack.rewind.and_then(|rewind| rewind.after);
         if after.is_some_and(|after| after < last_dropped) {
-            return None;
+            return;
         }
-        let is_complete = ack.rewind.is_some_and(|rewind| rewind.is_complete)
-            && self.place.is_some()
-            && !self.has_gap;
+        let is_complete = ack.rewind.is_some_and(|rewind| rewind.is_complete);
+        self.has_gap |= !is_complete || self.place.is_none();
         self.state = State::Reading {
             after: after.unwrap_or_default(),
         };
-        self.has_gap = false;
         if ack.rewind.is_some_and(|rewind| rewind.rewound == 0) {
             self.place = ack.position.as_deref().and_then(Place::of_position);
         }
-        Some(is_complete)
     }
 
     /// Handles the ack of a join whose rewind the application has asked for, and which starts after the sequence id

@@ -14,7 +14,9 @@ pub(super) use group::StoredGroup;
 
 use std::collections::BTreeMap;
 
-use oncewire_common::wire::{GroupName, Message, Metadata, PositionFields, SequenceId, Upstream};
+use oncewire_common::wire::{
+    ErrorName, GroupName, Message, Metadata, PositionFields, SequenceId, Upstream,
+};
 
 use super::session::{Origin, Session};
 use crate::command::Ack;
@@ -26,9 +28,12 @@ use place::Place;
 /// The maximum number of rejoins that wait for their acks. With too many at once, their rewinds could fill the outbox.
 const REJOINS_MAX: usize = 8;
 
+/// The maximum number of lost groups that a new session remembers, to report a gap when it is in one of them again.
+const LOST_GROUPS_MAX: usize = 1000;
+
 #[derive(Default)]
 pub(super) struct Groups {
-    /// The session's groups, those that the application is joining, and those that `forget` keeps.
+    /// The session's groups, those that the application is joining, and those that `forget` and `lose` keep.
     groups: BTreeMap<GroupName, Group>,
     /// The log's epoch. A new epoch ends all sessions, so this holds for all messages of the current one.
     pub epoch: Option<String>,
@@ -102,19 +107,27 @@ impl Groups {
                 group.place.clone_from(&first_place);
             }
         }
+        let mut lost_count = 0;
         self.groups.retain(|name, group| {
-            let is_wanted = group.is_member() || session.is_joining_or_leaving(name);
-            if !is_wanted && group.state == State::Behind {
-                report(session, name, false);
+            if group.is_member() || session.is_joining_or_leaving(name) {
+                return true;
             }
-            is_wanted
+            if group.state == State::Behind {
+                report_gap(session, name, Some(not_named_error()));
+                *group = Group {
+                    has_gap: true,
+                    ..Group::default()
+                };
+            }
+            lost_count += usize::from(group.has_gap);
+            group.has_gap && lost_count <= LOST_GROUPS_MAX
         });
     }
 
     /// Returns true if a received message goes to the application, and then advances its group's place.
     pub fn accept(
         &mut self,
-        session: &Session,
+        session: &mut Session,
         name: &GroupName,
         sequence_id: SequenceId,
         message: &Message,
@@ -126,6 +139,8 @@ impl Groups {
         if group.drops(sequence_id) {
             return false;
         }
+        // After a resume, a message can overtake the ack of the join that brings a lost group back.
+        report_pending_gap(session, name, group);
         let Some(place) = place.filter(|_| sequence_id > group.asked_after) else {
             return true;
         };
@@ -157,11 +172,16 @@ impl Groups {
         result: &Result<Ack, Error>,
     ) {
         let group = self.entry(name);
-        let Ok(ack) = result else {
-            if !group.is_member() {
-                self.forget(session, name);
+        let ack = match result {
+            Ok(ack) => ack,
+            Err(error) => {
+                if !group.is_member() && group.state == State::Behind {
+                    self.lose(session, name, error.clone());
+                } else if !group.is_member() && !group.has_gap {
+                    self.forget(session, name);
+                }
+                return self.catch_up(session);
             }
-            return self.catch_up(session);
         };
         if let Some(rewind) = ack.rewind.filter(|rewind| rewind.rewound > 0) {
             group.on_asked_rewind(
@@ -247,27 +267,23 @@ impl Groups {
         };
         group.state = State::Behind;
         match result {
-            Ok(ack) => {
-                if let Some(is_complete) = group.on_rejoined(&ack, last_dropped) {
-                    report(session, &name, is_complete);
-                }
-            }
+            Ok(ack) => group.on_rejoined(&ack, last_dropped),
             Err(error @ Error::Refused { .. }) => {
                 // In a named group, only the metadata needs a role. So the next rejoin goes without it.
                 if group.is_named && !group.metadata.is_empty() {
                     group.metadata.clear();
+                    let request = Box::new(request);
+                    session.emit(Event::Failed { request, error });
                 } else {
-                    self.forget(session, &name);
+                    self.lose(session, &name, error);
                 }
-                let request = Box::new(request);
-                session.emit(Event::Failed { request, error });
             }
             Err(_) => {}
         }
         self.catch_up(session);
     }
 
-    /// Submits the rejoins that are due, and reports the gaps that need no rejoin.
+    /// Submits the rejoins that are due, and reports the gaps of the groups that need none.
     pub fn catch_up(&mut self, session: &mut Session) {
         if !session.protocol.can_send() {
             return;
@@ -283,11 +299,7 @@ impl Groups {
             .filter(|(_, group)| group.is_member())
         {
             match group.state {
-                State::Reading { .. } if group.has_gap => {
-                    group.has_gap = false;
-                    session.is_dirty = true;
-                    report(session, name, false);
-                }
+                State::Reading { .. } => report_pending_gap(session, name, group),
                 // A rejoin that came after the application's own request would undo it.
                 State::Behind
                     if rejoin_count < REJOINS_MAX && !session.is_joining_or_leaving(name) =>
@@ -299,6 +311,13 @@ impl Groups {
                 _ => {}
             }
         }
+    }
+
+    /// Reports that the client is out of a group against the application's will, and remembers the gap for its return.
+    fn lose(&mut self, session: &mut Session, name: &GroupName, error: Error) {
+        self.forget(session, name);
+        self.entry(name).has_gap = true;
+        report_gap(session, name, Some(error));
     }
 
     /// Ends the membership of a group. Its entry stays if another join needs it, or if a rejoin's repeats may still
@@ -334,9 +353,23 @@ impl Groups {
     }
 }
 
-fn report(session: &mut Session, name: &GroupName, is_complete: bool) {
-    session.emit(Event::Rejoined {
-        group: name.clone(),
-        is_complete,
-    });
+fn report_pending_gap(session: &mut Session, name: &GroupName, group: &mut Group) {
+    if group.has_gap {
+        group.has_gap = false;
+        session.is_dirty = true;
+        report_gap(session, name, None);
+    }
+}
+
+fn report_gap(session: &mut Session, name: &GroupName, error: Option<Error>) {
+    let group = name.clone();
+    session.emit(Event::Gap { group, error });
+}
+
+fn not_named_error() -> Error {
+    Error::Refused {
+        name: ErrorName::Forbidden,
+        message: "the new session's token does not name the group".to_owned(),
+        position: None,
+    }
 }

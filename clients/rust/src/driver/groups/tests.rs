@@ -164,7 +164,7 @@ impl Fixture {
         message.revision = Some(revision);
         message.part = part;
         self.groups
-            .accept(&self.session, &name(), sequence_id, &message)
+            .accept(&mut self.session, &name(), sequence_id, &message)
     }
 
     /// Receives a message of each revision, with the sequence ids from `first_id` on. Returns the accepted ones.
@@ -178,13 +178,13 @@ impl Fixture {
         accepted
     }
 
-    /// Returns whether each rejoin that has been reported since the last call is complete.
-    fn reports(&self) -> Vec<bool> {
-        let reports = self.events.try_iter().filter_map(|event| match event {
-            Event::Rejoined { is_complete, .. } => Some(is_complete),
+    /// Returns the name of the error of each gap that has been reported since the last call.
+    fn gaps(&self) -> Vec<Option<ErrorName>> {
+        let gaps = self.events.try_iter().filter_map(|event| match event {
+            Event::Gap { error, .. } => Some(error.and_then(|error| error.name())),
             _ => None,
         });
-        reports.collect()
+        gaps.collect()
     }
 }
 
@@ -202,7 +202,7 @@ fn a_rejoin_continues_after_the_join_the_last_empty_rejoin_or_the_last_message()
         Upstream::JoinGroup { metadata, .. } if *metadata == member_metadata()
     ));
     assert_eq!(fixture.answer(ack("e.21", 1, 0)), "e.9.2~e.9.2");
-    assert_eq!(fixture.reports(), [true; 3]);
+    assert_eq!(fixture.gaps(), []);
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn a_member_gets_each_message_once_and_in_order_wherever_the_ack_overtakes() {
         assert_eq!(fixture.answer(ack("e.23", 3, 2)), "e.4~e.4");
         let accepted = fixture.receive_all(ack_index as u64 + 1, &revisions[ack_index..]);
         assert_eq!(accepted, [7, 21, 22, 24]);
-        assert_eq!(fixture.reports(), [true]);
+        assert_eq!(fixture.gaps(), []);
     }
 }
 
@@ -254,14 +254,13 @@ fn a_rejoin_is_made_again_if_its_socket_ends_or_its_rewind_comes_before_its_ack(
         );
         assert_eq!(fixture.answer(ack("e.22", 2, 2)), "e.5~e.5");
         assert_eq!(fixture.receive_all(2, &[8, 7, 8]), [7, 8]);
-        assert_eq!(fixture.reports(), [true]);
+        assert_eq!(fixture.gaps(), []);
     }
 }
 
 #[test]
 fn a_restarted_client_continues_only_from_a_message_of_its_own() {
-    for (revisions, rewind, is_complete) in [(&[][..], "0~e.0", false), (&[8], "e.8.0~e.8.0", true)]
-    {
+    for (revisions, rewind, gap_count) in [(&[][..], "0~e.0", 1), (&[8], "e.8.0~e.8.0", 0)] {
         let mut fixture = Fixture::joined();
         fixture.receive(1, 7, 0);
         fixture.restart();
@@ -271,7 +270,7 @@ fn a_restarted_client_continues_only_from_a_message_of_its_own() {
         fixture.receive_all(2, revisions);
         fixture.replace_session();
         assert_eq!(fixture.answer(ack("e.21", 0, 0)), rewind);
-        assert_eq!(fixture.reports(), [is_complete]);
+        assert_eq!(fixture.gaps().len(), gap_count);
     }
 }
 
@@ -288,7 +287,7 @@ fn a_restarted_client_drops_what_the_earlier_one_would_have_dropped() {
     assert!(fixture.receive_all(1, &[31, 30]).is_empty());
     assert_eq!(fixture.answer(ack("e.33", 0, 3)), "0~e.0");
     assert_eq!(fixture.receive_all(3, &[31, 34]), [34]);
-    assert_eq!(fixture.reports(), [true, false]);
+    assert_eq!(fixture.gaps(), [None]);
 }
 
 #[test]
@@ -313,7 +312,7 @@ fn a_rollback_that_keeps_the_epoch_is_a_gap_and_hides_no_message() {
     fixture.replace_session();
     assert_eq!(fixture.answer(ack("e.21", 0, 0)), "0~e.0");
     assert!(fixture.receive(1, 22, 0));
-    assert_eq!(fixture.reports(), [false]);
+    assert_eq!(fixture.gaps(), [None]);
 }
 
 #[test]
@@ -333,7 +332,7 @@ fn a_rewind_that_the_application_asks_for_is_not_dropped() {
     assert_eq!(fixture.answer(ack("e.21", 2, 0)), "2");
     assert_eq!(fixture.receive_all(1, &[7, 8]), [7, 8]);
     assert!(fixture.session.outstanding.is_empty());
-    assert_eq!(fixture.reports(), [false]);
+    assert_eq!(fixture.gaps(), [None]);
 }
 
 #[test]
@@ -344,7 +343,7 @@ fn a_session_that_is_lost_before_the_asked_rewind_has_arrived_leaves_a_gap() {
     fixture.receive(1, 8, 0);
     fixture.replace_session();
     fixture.answer(ack("e.21", 0, 0));
-    assert_eq!(fixture.reports(), [false]);
+    assert_eq!(fixture.gaps(), [None]);
 }
 
 #[test]
@@ -369,12 +368,37 @@ fn a_refused_rejoin_ends_the_group_unless_the_token_names_it() {
         fixture.lose_session();
         fixture.connect("e.20", named);
         fixture.answer(forbidden());
-        assert!(matches!(
-            fixture.events.try_recv(),
-            Ok(Event::Failed { .. })
-        ));
+        match fixture.events.try_recv().unwrap() {
+            Event::Gap { error, .. } => assert!(error.is_some() && named.is_empty()),
+            event => assert!(matches!(event, Event::Failed { .. }) && !named.is_empty()),
+        }
         assert_eq!(fixture.session.outstanding.len(), named.len());
     }
+}
+
+#[test]
+fn a_lost_group_has_a_gap_before_its_next_message_even_if_that_overtakes_the_ack() {
+    let mut fixture = Fixture::joined();
+    fixture.replace_session();
+    fixture.answer(forbidden());
+    fixture.request(join(None));
+    fixture.answer(forbidden());
+    assert_eq!(fixture.gaps(), [Some(ErrorName::Forbidden)]);
+
+    fixture.request(join(None));
+    assert!(fixture.receive(1, 22, 0));
+    assert_eq!(fixture.gaps(), [None]);
+    fixture.answer(ack("e.21", 0, 0));
+    assert_eq!(fixture.gaps(), []);
+}
+
+#[test]
+fn only_some_lost_groups_are_remembered() {
+    let names = (0..=LOST_GROUPS_MAX).map(|number| GroupName::new(&number.to_string()).unwrap());
+    let mut fixture = Fixture::new(&Vec::from_iter(names));
+    fixture.replace_session();
+    assert_eq!(fixture.gaps().len(), LOST_GROUPS_MAX + 1);
+    assert_eq!(fixture.groups.groups.len(), LOST_GROUPS_MAX);
 }
 
 #[test]

@@ -8,13 +8,12 @@
 
 mod command;
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use oncewire_client::wire::{GroupName, StreamOptions, Upstream};
+use oncewire_client::wire::{GroupName, StreamOptions};
 use oncewire_client::{Acknowledge, Client, Content, Error, Event, FileStore, Protocol, Watermark};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -44,13 +43,6 @@ const START_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// True once `connect` has returned. The first session is reported only then. Its event comes before the store has it,
 /// and before there is a client that a `stop` could suspend.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
-
-/// The groups that the client could not join again. If one comes back, that is a gap.
-static LOST_GROUPS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-
-fn lost_groups() -> MutexGuard<'static, BTreeSet<String>> {
-    LOST_GROUPS.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 #[derive(Default)]
 struct Adapter {
@@ -125,10 +117,6 @@ impl Adapter {
         write(&json!({"event": "session", "connectionId": connection_id}));
         loop {
             let message = client.next_message().await?;
-            let lost = message.group().and_then(|name| lost_groups().take(name));
-            if let Some(group) = lost {
-                write(&json!({"event": "gap", "group": group}));
-            }
             let mut event =
                 json!({"event": "message", "group": message.group(), "text": message.text()});
             if let Some(part) = message.stream() {
@@ -228,14 +216,8 @@ fn on_event(event: Event) {
                 write(&json!({"event": "session", "connectionId": connection_id.as_str()}));
             }
         }
-        Event::Rejoined {
-            group,
-            is_complete: false,
-        } => write(&json!({"event": "gap", "group": group.as_str()})),
-        Event::Failed { request, .. } => {
-            if let Upstream::JoinGroup { group, .. } = *request {
-                lost_groups().insert(group.as_str().to_owned());
-            }
+        Event::Gap { group, error: None } => {
+            write(&json!({"event": "gap", "group": group.as_str()}))
         }
         _ => {}
     }
