@@ -34,6 +34,11 @@ export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 export const URL_IS_LATE = "getUrl did not answer in time";
 const NOT_ACCEPTED = "the gateway did not accept the connection in time";
 const UNREACHABLE = "the gateway can't be reached";
+const WOKEN = "the page has woken or is online again";
+
+const VISIBILITY = "visibilitychange";
+/** A page that wakes gets several events. Those within this time dial once. */
+const WAKE_MS = 1_000;
 
 /**
  * The time for a new session, which may wait for the application's server and
@@ -109,6 +114,8 @@ export class Connection {
   #isSwapDue = false;
   readonly #patience: Patience = { ticks: 0 };
   #failures = 0;
+  /** When a page's waking last began an attempt, by `performance.now`. */
+  #wokeAt = -Infinity;
   #ticker: ReturnType<typeof setInterval> | undefined;
   #redialTimer: ReturnType<typeof setTimeout> | undefined;
   #isRunning = false;
@@ -131,7 +138,8 @@ export class Connection {
       () => this.#tick(),
       this.#timeoutMs / TICKS_PER_TIMEOUT,
     );
-    globalThis.addEventListener?.("online", this.#onOnline);
+    globalThis.addEventListener?.("online", this.#onWake);
+    globalThis.document?.addEventListener?.(VISIBILITY, this.#onVisibility);
     this.#probe.start();
     void this.#dial();
   }
@@ -144,7 +152,8 @@ export class Connection {
     this.#isRunning = false;
     clearInterval(this.#ticker);
     clearTimeout(this.#redialTimer);
-    globalThis.removeEventListener?.("online", this.#onOnline);
+    globalThis.removeEventListener?.("online", this.#onWake);
+    globalThis.document?.removeEventListener?.(VISIBILITY, this.#onVisibility);
     this.#probe.stop();
     this.#closeAbandoned();
     this.#cancelSwap();
@@ -222,9 +231,18 @@ export class Connection {
     this.#owner.onSent(frame, isRepeat);
   }
 
-  readonly #onOnline = (): void => {
-    if (!this.#attempt) void this.#dial();
-    else if (this.#attempt.isConfirmed) this.#attempt.watchdog.suspect();
+  readonly #onVisibility = (): void => {
+    if (!globalThis.document.hidden) this.#onWake();
+  };
+
+  /** Whatever began before a sleep or on another network may hang. */
+  readonly #onWake = (): void => {
+    const attempt = this.#attempt;
+    if (attempt?.isConfirmed) return attempt.watchdog.suspect();
+    if (attempt && performance.now() - this.#wokeAt < WAKE_MS) return;
+    this.#wokeAt = performance.now();
+    this.restart(WOKEN);
+    if (this.#isRunning && !this.#attempt) void this.#dial();
   };
 
   async #dial(isSwap = false): Promise<void> {
