@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -43,6 +44,53 @@ def test_a_short_run_publishes_what_it_enqueues(device, admin, form, monkeypatch
             with device.start() as client:
                 client.enqueue("room.a", number)
         assert data_in(admin, "room.a") == list(range(number + 1))
+
+
+def test_a_close_waits_while_slow_connections_make_progress(
+    device, relay, admin, monkeypatch
+):
+    client = device.connect()
+    relay.lose("sendToGroup")
+    client.enqueue("room.a", 1)
+    until(lambda: relay.seen("sendToGroup"))
+    with device.lost_session():
+        client.close()
+
+    # It reads the tombstone, opens a session, and has the tombstone forgotten.
+    relay.answer = lambda request_line: time.sleep(2)
+    monkeypatch.setattr(api, "CLOSE_FLUSH_SECONDS", 5)
+    with device.start() as client:
+        client.enqueue("room.a", 2)
+    assert data_in(admin, "room.a") == [1, 2]
+
+
+def test_a_close_ends_although_progress_does_not(device, relay, monkeypatch):
+    client = device.connect()
+    relay.lose("sendToGroup")
+    client.enqueue("room.a", 1)
+    monkeypatch.setattr(api, "CLOSE_FLUSH_SECONDS", 0.5)
+    with ThreadPoolExecutor() as pool:
+        closing = pool.submit(client.close)
+        # Each cut is followed by a new connection.
+        until(lambda: relay.cut() or closing.done())
+    assert client.queued == 1
+
+
+def test_the_exit_flushes_a_store_and_logs_what_it_leaves(admin, run):
+    def exit_with(url, flush_seconds, numbers):
+        body = f"""
+client = Client({url}, store="device.db", response_seconds=1000)
+for number in {numbers}:
+    client.enqueue("room.a", number)
+"""
+        program = run(sys.executable, "-c", script(flush_seconds, body))
+        assert program.wait() == 0
+        return program.lines
+
+    lines = exit_with("threading.Event().wait", 0.01, [1, 2])
+    assert "The program exits with 2 messages left in the store" in lines
+    exit_with(repr(admin.client_url(roles=[SEND])), PATIENCE_SECONDS, [3])
+    assert data_in(admin, "room.a") == [1, 2, 3]
 
 
 def test_queued_counts_what_close_leaves_and_logs(device, relay, caplog):

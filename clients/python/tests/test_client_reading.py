@@ -7,6 +7,7 @@ import threading
 import pytest
 from device import JOIN, SEND, joined, read
 from oncewire_client import AsyncClient, Hub, Message, Refused, Unauthorized
+from oncewire_client._client import session
 from oncewire_client._client.inbox import Inbox
 from oncewire_client._client.link import CLOSE_TO_RESUME
 from oncewire_client._client.socket import SUBPROTOCOL
@@ -278,6 +279,30 @@ def test_a_gap_is_reported_only_beyond_history(device, admin, access, caplog):
         events += read(reader, 2)
     assert (events, reader.gaps) == ([1, 2, 3, "gap", 5, 6], 1)
     assert caplog.text.count("Messages to short may be missing") == 1
+
+
+def test_a_lost_session_and_its_gaps_are_one_warning_each(
+    device, admin, caplog, monkeypatch
+):
+    monkeypatch.setattr(session, "GAP_BURST_SECONDS", PATIENCE_SECONDS)
+    client = device.start()
+    readers = {name: joined(client.group(name)) for name in ("plain", "plain2")}
+
+    def lose_session(count):
+        lost = client.connection_id
+        with device.lost_session():
+            pass
+        until(lambda: client.connection_id != lost)
+        # Its ack follows those of the joins.
+        client.publish("room.a", 1)
+        for name, reader in readers.items():
+            send(admin, name, count)
+            assert (read(reader, 1), reader.gaps) == ([count], count)
+        until(lambda: caplog.text.count("pass on_gap to messages()") == count)
+        assert caplog.text.count("Reload your data in on_gap") == count
+
+    lose_session(1)
+    lose_session(2)
 
 
 def test_what_history_never_keeps_is_a_gap_that_survives_a_restart(

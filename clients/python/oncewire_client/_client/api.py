@@ -5,6 +5,7 @@ import contextlib
 import inspect
 import math
 import os
+import time
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Self
@@ -31,7 +32,9 @@ from .reader import AsyncReader, BlockingContent, Content, OnGap, Reader
 from .wire import ClientUrl, encode_publish, error_of, parse_message
 
 QUEUE_MAX = 100_000
+# A client that closes waits this long for progress, and `CLOSE_FLUSH_WAITS` times that in all.
 CLOSE_FLUSH_SECONDS = 5
+CLOSE_FLUSH_WAITS = 6
 
 
 class AsyncFailedMessage(Content):
@@ -115,7 +118,7 @@ class AsyncClient:
         link = Link(self._engine, source, response_seconds)
         self._engine.start(link.run)
         self._left_at_exit = 0
-        self._exit_hook = None if self._engine.is_durable else ExitHook(self._on_exit)
+        self._exit_hook = ExitHook(self._on_exit)
 
     @property
     def connection_id(self) -> str | None:
@@ -247,8 +250,9 @@ class AsyncClient:
         return AsyncReader(self._caller, self._readers, DIRECT, on_gap)
 
     async def close(self) -> None:
-        """Flushes for up to 5 seconds, and ends the readers' loops. It keeps the store
-        for the next run, and logs how many messages are left in it.
+        """Flushes, and ends the readers' loops. It gives up after 5 seconds without a
+        new connection or an ack, or after 30 seconds in all. It keeps the store for the
+        next run, and logs how many messages are left in it.
 
         Without a store, it ends the session. If messages are left, it raises
         OutcomeUnknown if any may have been published, and otherwise the first refusal
@@ -256,8 +260,7 @@ class AsyncClient:
         """
         was_closed = self._is_closed
         self._is_closed = True
-        if self._exit_hook:
-            self._exit_hook.cancel()
+        self._exit_hook.cancel()
         if was_closed:
             await self._end_engine()
         elif self._engine.is_durable:
@@ -289,8 +292,7 @@ class AsyncClient:
             # On a stopped client, `flush` raises the cause. That matters only if
             # messages are left.
             if self._session.outbox.count or not self._engine.error:
-                with contextlib.suppress(TimeoutError):
-                    await self.flush(CLOSE_FLUSH_SECONDS)
+                await self._flush_while_progressing()
                 failed = await self.failed()
         finally:
             await self._end_engine()
@@ -309,11 +311,24 @@ class AsyncClient:
 
     async def _try_to_flush(self) -> None:
         if not self._engine.error:
-            with contextlib.suppress(TimeoutError, OncewireError):
-                await self.flush(CLOSE_FLUSH_SECONDS)
+            with contextlib.suppress(OncewireError):
+                await self._flush_while_progressing()
+
+    async def _flush_while_progressing(self) -> None:
+        """After a lost session, it takes several connections until a message is sent."""
+        limit = time.monotonic() + CLOSE_FLUSH_WAITS * CLOSE_FLUSH_SECONDS
+        seconds: float = CLOSE_FLUSH_SECONDS
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await self.flush(seconds)
+                return
+            deadline = min(self._session.progressed_at + CLOSE_FLUSH_SECONDS, limit)
+            seconds = deadline - time.monotonic()
+            if seconds <= 0:
+                return
 
     def _on_exit(self) -> None:
-        """Flushes a client without a store that was never closed, and logs what is left."""
+        """Flushes a client that was never closed, and logs what is left."""
         # A forked child has only a copy of the queue, which its parent sends.
         if os.getpid() != self._engine.process:
             return
@@ -325,8 +340,10 @@ class AsyncClient:
         finally:
             self._left_at_exit = self._session.outbox.count
             if self._left_at_exit:
-                text = "The program exits with %d messages left in a client without a store"
-                log.warning(text, self._left_at_exit)
+                text = "The program exits with %d messages left in %s"
+                is_durable = self._engine.is_durable
+                place = "the store" if is_durable else "a client without a store"
+                log.warning(text, self._left_at_exit, place)
 
     def _flush_at_exit(self) -> None:
         """Does nothing here, because the event loop that runs `get_url` has ended."""
@@ -378,8 +395,8 @@ async def _url_or_problem(call: Callable[[], Awaitable[object]]) -> ClientUrl | 
 
 
 class Client:
-    """The blocking form of `AsyncClient`. Threads can share it. If it has no store and
-    is not closed, it flushes for up to 5 seconds when the program exits.
+    """The blocking form of `AsyncClient`. Threads can share it. If it is not closed,
+    it flushes when the program exits, for as long as `close` would.
     """
 
     def __init__(

@@ -88,6 +88,7 @@ class Link:
             await self._forget_predecessor(url)
         address = await self._engine.call(lambda: session.address(url))
         socket = await dial(address, responses * self._response_seconds)
+        session.note_progress()
         code = None
         try:
             code = await self._serve(socket, url)
@@ -204,6 +205,7 @@ class Link:
         if socket.close_code != CLOSE_SESSION_ENDED:
             raise ConnectionError("the gateway has not forgotten the last session")
         self._session.state.predecessor = None
+        self._session.note_progress()
         self._engine.request_step()
 
     def _on_close(self, code: int | None) -> None:
@@ -259,6 +261,9 @@ class Link:
             self._report(f"get_url has failed with {url}")
             return None
         await self._engine.call(lambda: self._session.check_owner(url))
+        # A device that is offline may get a URL for each of its attempts.
+        if not self._failures:
+            self._session.note_progress()
         return url
 
     async def _ask_source(self, seconds: float) -> ClientUrl | str:

@@ -8,7 +8,7 @@ from typing import Any, Self, TypeVar
 
 from .._errors import Closed, Refused, StoreError
 from .._message import MESSAGE_ID_KEY
-from .._threads import blocking, log, run_blocking
+from .._threads import blocking, run_blocking
 from .answer import Answer
 from .caller import Caller, deadline_after
 from .inbox import DIRECT, Entry
@@ -214,7 +214,7 @@ class AsyncReader:
                     raise TimeoutError from error
 
     async def _report_gap(self) -> None:
-        log.warning("Messages to %s may be missing", self._name or "this client")
+        self._session.warn_of_gap(self._name)
         self.gaps += 1
         if self._on_gap and inspect.isawaitable(result := self._on_gap()):
             await result

@@ -3,7 +3,9 @@ waits or touches the network.
 """
 
 import logging
+import math
 import secrets
+import time
 from dataclasses import dataclass, field
 
 from .._errors import AccessDenied
@@ -18,6 +20,17 @@ from .wire import ClientUrl, Frame
 # Each run skips at least this many ack ids. If the store is an older copy, the next ids
 # are already used, and the gateway could take a new message for a duplicate.
 RESTART_ID_GAP = 2**24
+# A lost session can leave a gap in many groups. Those within this time make one warning.
+GAP_BURST_SECONDS = 5
+
+SESSION_LOST = (
+    "The session %s is lost, with any messages to its user or connection, and the groups"
+    " that the server has added. To recover those, pass on_gap to messages()"
+)
+GAP = (
+    "Messages to %s may be missing, and perhaps to other groups. Reload your data in"
+    " on_gap, or give the group a longer history"
+)
 
 
 @dataclass
@@ -50,6 +63,9 @@ class Session:
     def __init__(self, store: Store, queue_max: int) -> None:
         self._store = store
         self._queue_max = queue_max
+        self._warned_of_gap_at = -math.inf
+        self.progressed_at = -math.inf
+        """The last time that the queue came closer to being sent, by `time.monotonic`."""
         self.load()
 
     def load(self) -> None:
@@ -113,10 +129,20 @@ class Session:
 
     def on_lost(self, tombstone: Frame | None) -> None:
         """Keeps the keys, so that a restart can ask for the tombstone again."""
-        log_later(logging.INFO, "The session %s is lost", self.connection_id)
+        log_later(logging.WARNING, SESSION_LOST, self.connection_id)
+        self._warned_of_gap_at = -math.inf
         self.can_resume = False
         self.outbox.on_session_lost(tombstone)
         self.groups.on_session_lost(tombstone)
+
+    def warn_of_gap(self, name: str) -> None:
+        now = time.monotonic()
+        if now - self._warned_of_gap_at >= GAP_BURST_SECONDS:
+            self._warned_of_gap_at = now
+            log_later(logging.WARNING, GAP, name or "this client")
+
+    def note_progress(self) -> None:
+        self.progressed_at = time.monotonic()
 
     def finish_step(self) -> list[bytes]:
         """Saves what has changed, and returns the frames to send after the commit."""
@@ -177,6 +203,8 @@ class Session:
         if ack["ackId"] in self.outbox.in_flight:
             self.outbox.on_ack(ack["ackId"], error, reason)
             self.wants_rights |= error == "Forbidden"
+            if ack["ackId"] not in self.outbox.window:
+                self.note_progress()
         elif ack["ackId"] in self.groups.in_flight:
             self.groups.on_ack(ack, error, reason, self.state.sequence_id)
             self.wants_rights |= bool(self.groups.forbidden)
