@@ -301,6 +301,23 @@ def test_stop_wakes_a_blocking_iterator_that_waits_for_cancelled(admin, gateway)
         assert until(lambda: results) == [False]
 
 
+def test_two_subscriptions_answer_one_message_with_different_ids(admin, gateway):
+    admin.put_subscription("more", ["jobs"])
+    admin.publish("jobs", 1)
+    keys = []
+
+    def handle(job):
+        job.stream("answers", ["a", "b"])
+        keys.append(job.key)
+
+    with ThreadPoolExecutor() as threads, Hub("chat", gateway.connection_string) as hub:
+        for name in ("jobs", "more"):
+            threads.submit(hub.work, name, handle)
+        until(lambda: len(keys) == 2)
+    entries = admin.history_after("answers")
+    assert stream_texts(entries) == {f"jobs.{keys[0]}": "ab", f"more.{keys[0]}": "ab"}
+
+
 def test_an_exception_after_the_stream_is_not_logged_as_a_failed_attempt(
     admin, gateway, caplog
 ):

@@ -451,7 +451,7 @@ export class OncewireClient {
     this.#checkRunning();
     await this.#restored;
     const {
-      id = options.job?.key ?? randomId(),
+      id = defaultStreamId(options.job),
       idleTimeoutMs,
       noEcho,
       ttlSeconds,
@@ -919,4 +919,9 @@ export class OncewireClient {
       onError: (error) => this.#onUrlError(error),
     });
   }
+}
+
+/** A message has the same key in each subscription that gets it. */
+function defaultStreamId(job: Api.StreamOptions["job"]): string {
+  return job ? `${job.subscription}.${job.key}` : randomId();
 }

@@ -247,12 +247,16 @@ test("streams", async (t) => {
     });
   });
 
-  await t.test("a job's stream has its key as the default id", async (t) => {
+  await t.test("each subscription has its own default id", async (t) => {
     const client = await connect(t, gateway);
-    const job = await jobOf(client);
-    const writer = await client.openStream("g", { job });
-    assert.equal(writer.id, job.key);
-    await writer.end();
+    const first = await create();
+    const second = await create({ groups: [first] });
+    await client.publish(first, { json: 1 });
+    for (const name of [first, second]) {
+      const job = await next(client.subscribe(name)[Symbol.asyncIterator]());
+      const writer = await client.openStream("g", { job });
+      assert.equal(writer.id, `${name}.${job.key}`);
+    }
   });
 
   await t.test("a job's stream waits while 64 others are open", async (t) => {

@@ -43,6 +43,7 @@ class AsyncJob(JobFields):
 
     def __init__(self, message: Mapping[str, Any], lease: Lease, rest: Rest) -> None:
         super().__init__(message)
+        self._subscription: str = message["delivery"]["subscription"]
         self._lease = lease
         self._rest = rest
 
@@ -87,10 +88,10 @@ class AsyncJob(JobFields):
         The job is settled if this returns: with True for a complete stream, or with
         False for a cancelled one. If the iterator raises, the job is abandoned. The
         iterator may also call `release`, `abandon` or `dead_letter`, and then the
-        result is False. The default `stream_id` is the job's `key`.
+        result is False. The default `stream_id` is `SUBSCRIPTION.KEY`.
         """
         if stream_id is None:
-            stream_id = self.key
+            stream_id = f"{self._subscription}.{self.key}"
         writer = StreamWriter(self._rest, group, stream_id, metadata, self._lease)
         return await writer.write(chunks)
 

@@ -20,7 +20,7 @@ const IDLE_TIMEOUT_DEFAULT_MS = 300_000;
 const KEEPALIVES_PER_TIMEOUT = 3;
 
 export interface StreamOptions extends MessageOptions, StateOption {
-  /** Default: the key of `job`, or else a random id. */
+  /** Default: `SUBSCRIPTION.KEY` with a `job`, or else a random id. */
   id?: string;
   /**
    * The gateway ends the stream after this long without a part or a keepalive.
