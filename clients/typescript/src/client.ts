@@ -41,7 +41,7 @@ import { Urls } from "./link/urls.js";
 import type * as Api from "./options.js";
 import { MESSAGE_OPTIONS, publishRequest } from "./publish.js";
 import { Reporter } from "./reporter.js";
-import type { SubmitOptions } from "./requests/request.js";
+import type { Request, SubmitOptions } from "./requests/request.js";
 import { Requests, STATE_KEY } from "./requests/requests.js";
 import { Tombstones } from "./requests/tombstones.js";
 import { Router } from "./router.js";
@@ -151,8 +151,7 @@ export class OncewireClient {
         messageBytesMax: () => this.#session.messageBytesMax,
         intercept: (request, response) =>
           this.#joinRetries.intercept(request, response),
-        onOutcome: (request, response) =>
-          this.#router.onOutcome(request, response),
+        onOutcome: (request, response) => this.#onOutcome(request, response),
       },
       settings.maxOutstanding,
     );
@@ -300,8 +299,9 @@ export class OncewireClient {
 
   /**
    * Joins a group for `messages()`. A member that asks for a `rewind` gets
-   * those messages again. Rejects with a `TypeError` while the group has an open
-   * handle.
+   * those messages again, unless it has `acknowledge: "processed"`: then a
+   * `rewind` counts only at the store's first join of the group. Rejects with a
+   * `TypeError` while the group has an open handle.
    */
   async join(
     group: string,
@@ -717,6 +717,15 @@ export class OncewireClient {
     if (frame.event === "renewed") this.#renewal.onRenewed(frame);
   }
 
+  #onOutcome(request: Request, response: Response): void {
+    this.#router.onOutcome(request, response);
+    if (this.#settings.acknowledge !== "processed") return;
+    // The store must know that a rewind has counted before any of it is committed.
+    if (response.rewound && !request.isRejoin) {
+      this.#router.holdUntil(this.#journal.flush());
+    }
+  }
+
   #onConnected(frame: ConnectedFrame): void {
     // A resumed session that publishes streams is greeted again.
     if (this.#session.current) return;
@@ -887,10 +896,11 @@ export class OncewireClient {
       onGap: (gap, isShown) => this.#reporter.onGap(gap, isShown),
       storePlace: (name, place) => this.#inbox.storePlace(name, place),
       storedId: () => this.#inbox.storedId,
+      receivedId: () => this.#inbox.receivedId,
       afterMessage: (id, action) => this.#inbox.afterMessage(id, action),
     };
-    const outlastsClient = this.#settings.acknowledge === "processed";
-    return new Groups(this.#journal, this.#requests, owner, outlastsClient);
+    const isConsumer = this.#settings.acknowledge === "processed";
+    return new Groups(this.#journal, this.#requests, owner, isConsumer);
   }
 
   #newRenewal(): Renewal {

@@ -183,8 +183,7 @@ describe("a lost renewed", { concurrency: true }, () => {
     store.write = async (changes) => {
       for (const [key, value] of changes) written.set(key, value);
     };
-    const acknowledge = "processed";
-    const scene = await signIn(t, { groups }, { store, acknowledge });
+    const scene = await signIn(t, { groups }, { store });
     const { claims, getUrl, relay, send } = scene;
     claims.groups = groups.slice(1);
     await scene.loseRenewedAfter(scene.revoke);
@@ -195,7 +194,7 @@ describe("a lost renewed", { concurrency: true }, () => {
     claims.groups = groups;
     relay.mend();
 
-    const options = { getUrl, store: afterKill, acknowledge };
+    const options = { getUrl, store: afterKill };
     for (const expected of [[{ group: groups[0] }], []]) {
       const client = await connect(t, undefined, options);
       collect(client);

@@ -55,7 +55,6 @@ async function startSample(t, name, via) {
   const rest = guide.split(`Save this as \`${file}\``)[1];
   await writeFile(path.join(cwd, file), /```js\n(.*?)```/s.exec(rest)[1]);
 
-  const env = { CLIENT_URL: await urlOf(via, { userId: name }) };
   const onLine = (_, line) => sample.lines.push(line);
   sample.kill = () => {
     sample.child?.kill("SIGKILL");
@@ -64,6 +63,10 @@ async function startSample(t, name, via) {
   sample.restart = async () => {
     const end = await sample.kill();
     assert.ok(!end?.code, sample.lines.join("\n"));
+    await sample.start();
+  };
+  sample.start = async (claims) => {
+    const env = { CLIENT_URL: await urlOf(via, { userId: name, ...claims }) };
     Object.assign(
       sample,
       startCommand(process.execPath, [file], { cwd, env, onLine }),
@@ -123,4 +126,36 @@ test(`each order counts once, with seed ${SEED}`, async (t) => {
   );
   assert.equal(last, "1001 orders, sum 1500500");
   assert.ok(!consumer.lines.includes("some orders may be missing"));
+});
+
+test("each order counts once if one deployment has no right to the orders", async (t) => {
+  const gateway = await Gateway.start(t, { toml });
+  const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 240 });
+  const consumer = await startSample(t, "consumer", gateway);
+  const printed = (text) =>
+    until(text, () => consumer.lines.find((line) => line.includes(text)));
+  async function send(...orders) {
+    for (const order of orders) {
+      await hub.publish("orders", { json: { order } });
+    }
+  }
+  await printed("waiting for orders");
+  await send(1, 2);
+  await printed("2 orders");
+
+  await consumer.kill();
+  await consumer.start({ roles: ["webpubsub.sendToGroup"] });
+  await within("the refused join", consumer.ended);
+  await send(3, 4);
+
+  consumer.lines.length = 0;
+  await consumer.start();
+  await printed("waiting for orders");
+  await send(5, 1_000);
+  assert.equal(
+    await until("the last order", () =>
+      consumer.lines.find((line) => /sum \d{4}/.test(line)),
+    ),
+    "6 orders, sum 1015",
+  );
 });

@@ -15,6 +15,7 @@ import type {
   RenewedFrame,
   Response,
 } from "../wire/frames.js";
+import { Consumer } from "./consumer.js";
 import { type Gap, Gaps } from "./gaps.js";
 import { ORPHANS_KEY, PLACE_KEY_PREFIX } from "./inbox.js";
 import { joinFrame, type JoinOptions } from "./join.js";
@@ -39,7 +40,7 @@ export interface Handle {
 
 export interface GroupsOwner extends Pick<
   Context,
-  "storePlace" | "storedId" | "afterMessage"
+  "storePlace" | "storedId" | "receivedId" | "afterMessage"
 > {
   /** Takes a message for `messages()`. */
   onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
@@ -55,16 +56,12 @@ export class Groups {
    * ends the session. Absent before the first session.
    */
   #start: Position | undefined;
-  /** Set by `onStoreLost`. It has the groups that have reported that gap. */
-  #toldOfLostStore: Set<string> | undefined;
   /**
    * For each group that was left, the last sequence id before the leave's ack.
    * Such a message can be routed later, if it waits for the ack of a join.
    */
   readonly #leftAfter = new Map<string, number>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
-  /** See the constructor. */
-  readonly #outlastsClient: boolean;
   /**
    * What handles do once the store has been read, which tells whether the
    * session is a member. Absent from then on.
@@ -75,16 +72,15 @@ export class Groups {
   #failure: Error | undefined;
 
   /**
-   * With `outlastsClient`, the next client of the store continues the groups of
+   * With `isConsumer`, the next client of the store continues the groups of
    * `messages()` even if the session has ended.
    */
   constructor(
     journal: Journal,
     requests: Requests,
     owner: GroupsOwner,
-    outlastsClient: boolean,
+    isConsumer: boolean,
   ) {
-    this.#outlastsClient = outlastsClient;
     this.#context = {
       ...owner,
       journal,
@@ -92,10 +88,13 @@ export class Groups {
       gaps: new Gaps(journal, owner.onGap),
       messages: { onMessage: owner.onMessage },
       sessionStart: () => this.#start!,
-      takeLostStoreGap: (name) => this.#takeLostStoreGap(name),
+      consumer: isConsumer ? new Consumer(journal) : undefined,
       onHandleClosed: () => this.#leaveUnreadSoon(),
       onUnused: (name) => this.#memberships.delete(name),
     };
+    // A consumer has declared that it reads. A loss that waited in its store
+    // would be told after the group has come back.
+    if (isConsumer) this.onMessagesCalled();
   }
 
   /** The groups that a new session would continue. */
@@ -107,6 +106,7 @@ export class Groups {
 
   restore(stored: Stored, requests: Request[]): void {
     this.#context.gaps.restore(stored);
+    this.#context.consumer?.restore(stored);
     const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
     for (const [name, record] of records) {
       this.#membership(name).restore(
@@ -135,7 +135,7 @@ export class Groups {
    * `messages()` begins to read it.
    */
   onStoreLost(): void {
-    this.#toldOfLostStore ??= new Set();
+    this.#context.consumer?.onStoreLost();
   }
 
   /** See `Membership.onRestored`. */
@@ -168,10 +168,18 @@ export class Groups {
    */
   async join(name: string, options: JoinOptions): Promise<Response> {
     if (this.#memberships.get(name)?.hasHandles) throw mixedUseOf(name);
-    const request = this.#context.requests.submit(joinFrame(name, options));
+    const { consumer, requests } = this.#context;
+    const frame = joinFrame(name, options);
+    if (consumer && this.#memberships.get(name)?.isJoined) {
+      frame.rewind = undefined;
+    }
+    const request = requests.submit(frame);
     const membership = this.#membership(name);
     membership.joinMessages(request);
-    return membership.resultOfJoin(await request.result.promise);
+    const response = await request.result.promise;
+    // Only the rejoin tells whether a group that has come back has a gap.
+    if (consumer) await membership.awaitRejoins();
+    return membership.resultOfJoin(response);
   }
 
   /** Undoes `join`. Rejects if the group has a handle. */
@@ -282,6 +290,7 @@ export class Groups {
     }
     for (const [name, membership] of [...this.#memberships]) {
       if (!present.has(name)) membership.onOutside();
+      membership.regain();
     }
   }
 
@@ -360,7 +369,7 @@ export class Groups {
       membership.endHandles(failure);
     }
     this.#runPostponed();
-    if (keep || this.#outlastsClient) return;
+    if (keep || this.#context.consumer) return;
     this.clear();
     this.#setStart(undefined);
   }
@@ -389,13 +398,6 @@ export class Groups {
   #runPostponed(): void {
     for (const action of this.#postponed ?? []) action();
     this.#postponed = undefined;
-  }
-
-  #takeLostStoreGap(name: string): boolean {
-    const told = this.#toldOfLostStore;
-    if (!told || told.has(name)) return false;
-    told.add(name);
-    return true;
   }
 
   /**

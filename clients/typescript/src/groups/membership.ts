@@ -17,6 +17,7 @@ import type {
   Response,
   Upstream,
 } from "../wire/frames.js";
+import type { Consumer } from "./consumer.js";
 import type { DueGap, Gaps } from "./gaps.js";
 import { groupOf, joinFrame, optionsOf } from "./join.js";
 import {
@@ -39,16 +40,18 @@ export interface Context {
   readonly gaps: Gaps;
   /** The listener of `messages()`. */
   readonly messages: Listener;
+  /** Absent unless the client is one. */
+  readonly consumer?: Consumer;
   /** Where the session began. */
   sessionStart(): Position;
   /** The highest sequence id that can't come again after a restart. */
   storedId(): number;
+  /** The highest sequence id that has been routed. */
+  receivedId(): number;
   /** See `Inbox.storePlace`. */
   storePlace(name: string, place: Place | undefined): void;
   /** See `Inbox.afterMessage`. */
   afterMessage(sequenceId: number, action: () => void): void;
-  /** After `Groups.onStoreLost`, returns true once for each group. */
-  takeLostStoreGap(name: string): boolean;
   onHandleClosed(): void;
   /** Nobody has a use for this group any more. */
   onUnused(name: string): void;
@@ -83,7 +86,8 @@ type JoinedFor = "nobody" | "messages" | "handles";
  *    └─── join() returns ───┴────────────────────┘
  * ```
  *
- * A lost store leads to `incomplete` from any state.
+ * A lost store, or a consumer's rewind that does not count, leads to `incomplete`
+ * from any state.
  */
 type RestartReport = "nothing" | "complete" | "incomplete";
 
@@ -96,6 +100,7 @@ export interface StoredMembership {
   /** True if `messages()` has a gap that has yet to be told. */
   hasGap?: boolean;
   rewinds: readonly Rewind[];
+  barredAfter?: number;
 }
 
 export class Membership {
@@ -112,6 +117,11 @@ export class Membership {
   /** Not stored, because a handle may take over the previous client's join. */
   #lastCall: "join" | "leave" | undefined;
   #restartReport: RestartReport = "nothing";
+  /**
+   * The session's last message before a consumer lost the group. The gateway
+   * won't send the group's messages up to there again, even if unacknowledged.
+   */
+  #barredAfter: number | undefined;
 
   constructor(name: string, context: Context) {
     this.name = name;
@@ -146,6 +156,21 @@ export class Membership {
     return this.#isNamed || this.#joinedFor === "messages";
   }
 
+  /** True once the next sessions and clients continue the group for `join`. */
+  get isJoined(): boolean {
+    return this.#joinedFor === "messages";
+  }
+
+  /** True if `messages()` keeps its place while the session has no right. */
+  get #keepsPlace(): boolean {
+    if (!this.#context.consumer || this.#isLeaving) return false;
+    return this.#isForMessages || this.#isBarred;
+  }
+
+  get #isBarred(): boolean {
+    return this.#readers.messages?.state === "barred";
+  }
+
   get #isJoining(): boolean {
     return this.#readers.joins.size > 0;
   }
@@ -172,6 +197,15 @@ export class Membership {
 
   onLeaveCalled(): void {
     this.#lastCall = "leave";
+    // The gateway refuses even a leave without the right.
+    if (this.#isBarred) this.clear();
+  }
+
+  /** Resolves when the rejoins that are under way have their outcomes. */
+  async awaitRejoins(): Promise<void> {
+    const joins = [...this.#readers.joins.keys()];
+    const rejoins = joins.filter(({ isRejoin }) => isRejoin);
+    await Promise.allSettled(rejoins.map(({ result }) => result.promise));
   }
 
   /** Returns the result of a `join`. See `RestartReport`. */
@@ -229,8 +263,11 @@ export class Membership {
       this.#joinedFor === "handles" && !this.#readers.isJoiningMessages;
     const state = this.#readers.messages?.state ?? "outside";
     // The server has added the session, or the ack of a `join` has yet to come.
-    if (state === "outside" && !isForHandles) {
-      this.#openMessages().state = "reading";
+    if ((state === "outside" || state === "barred") && !isForHandles) {
+      const reader = this.#openMessages();
+      reader.state = "reading";
+      if (state === "barred") this.#noteGap(reader);
+      this.#noteGapIfStoreLost();
       this.#store();
     }
     const { frame, position } = arrival;
@@ -300,10 +337,33 @@ export class Membership {
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.#openMessages();
+    const { consumer } = this.#context;
+    if (consumer && response.rewound) {
+      this.#onConsumerRewind(request, response, consumer.mayRewind(this.name));
+    } else if (!this.#isBarred) {
+      this.#onAccepted(request, response, reader);
+    }
     this.#joinedFor = "messages";
+    consumer?.onBegun(this.name);
     this.#noteGapIfStoreLost();
     if (response.complete === false) this.#noteGap();
-    this.#onAccepted(request, response, reader);
+    this.regain();
+  }
+
+  /** A consumer gets a rewind only if it has not begun to read the group. */
+  #onConsumerRewind(join: Request, ack: Response, mayRewind: boolean): void {
+    const reader = this.#openMessages();
+    if (mayRewind && reader.state === "reading") {
+      this.#noteRewind(ack, reader);
+      const { rewind } = optionsOf(join);
+      return reader.startAtRewind(parsePosition(ack.position!), rewind!);
+    }
+    this.#noteRewind(ack);
+    // `join` has yet to return this ack to the application.
+    ack.rewound = 0;
+    if (!this.#isBarred) this.#onAccepted(join, ack, reader);
+    // Unless it continues a joined group, the rewind may have had new messages.
+    if (!this.isJoined) this.#noteGapOfJoin();
   }
 
   #onHandleJoinOutcome(join: Request, ack: Response, reader: Reader): void {
@@ -356,6 +416,7 @@ export class Membership {
       this.#metadata = undefined;
       return this.#submitRejoin(reader);
     }
+    if (this.#keepsPlace) return this.#bar(error);
     reader.noteGap();
     reader.reportGap();
     if (reader.isHandle || !this.#isLeaving) this.#noteLoss(error, reader);
@@ -420,7 +481,9 @@ export class Membership {
     this.#isNamed = true;
     const reader = this.#openMessages();
     if (reader.state === "outside") reader.start();
-    if (!reader.place && !this.#isLeaving) this.#submitRejoin(reader);
+    this.#noteGapIfStoreLost();
+    if (this.#isBarred) this.regain();
+    else if (!reader.place && !this.#isLeaving) this.#submitRejoin(reader);
     this.#store();
   }
 
@@ -429,6 +492,7 @@ export class Membership {
    * and with it the messages that were waiting.
    */
   onInterrupted(): void {
+    if (this.#keepsPlace) return this.#bar();
     if (!this.isContinued) return;
     this.onMessagesMissed();
     for (const reader of this.#readers.all) {
@@ -448,6 +512,12 @@ export class Membership {
   onOutside(): void {
     const message = "the session is no longer in the group";
     const refusal = { name: "Forbidden", message };
+    if (this.#keepsPlace) {
+      // A group of `join` is lost only if the gateway refuses `regain`.
+      const isLost = !this.isJoined && !this.#isBarred;
+      this.#isNamed = false;
+      return this.#bar(isLost ? refusal : undefined);
+    }
     for (const reader of this.#readers.all) {
       if (this.#readers.isNew(reader)) {
         reader.onEarlyInterruption();
@@ -461,6 +531,26 @@ export class Membership {
     }
     this.#releaseHandles();
     if (!this.#isJoining) this.#metadata = undefined;
+    this.#store();
+  }
+
+  /** Continues a barred reader, because the session may have its right again. */
+  regain(): void {
+    if (!this.#isBarred || !this.#isForMessages) return;
+    this.#rejoin(this.#openMessages());
+    this.#store();
+  }
+
+  /** With a `refusal`, the application is told that it has lost the group. */
+  #bar(refusal?: ErrorDetail): void {
+    const reader = this.#openMessages();
+    if (refusal) {
+      this.#dueGap().refusal = refusal;
+      this.#isNamed = false;
+    }
+    this.#withdrawRejoins(reader);
+    reader.state = "barred";
+    this.#barredAfter = this.#context.receivedId();
     this.#store();
   }
 
@@ -479,7 +569,7 @@ export class Membership {
 
   /** `messages()` has missed something that no rejoin brings back. */
   onMessagesMissed(): void {
-    if (this.#isForMessages) this.#noteGap();
+    if (this.#isForMessages || this.#isBarred) this.#noteGap();
   }
 
   onSessionLost(): void {
@@ -488,6 +578,7 @@ export class Membership {
       if (request.isRejoin) this.#readers.joins.delete(request);
     }
     this.#rewinds = [];
+    this.#barredAfter = undefined;
     this.#store();
   }
 
@@ -502,26 +593,31 @@ export class Membership {
   /** Follows `continueHandles`. `wasNamed` is about the lost session. */
   continueMessages(wasNamed: boolean, start: Place | undefined): void {
     this.#continueMessages(wasNamed, start);
+    if (this.#isBarred) this.#forgetPlaceIfRolledBack(this.#openMessages());
+    if (this.#isNamed) this.#noteGapIfStoreLost();
     this.#releaseHandles();
     this.#store();
   }
 
   #continueMessages(wasNamed: boolean, start: Place | undefined): void {
     const reader = this.#readers.messages;
-    const isJoined = this.#joinedFor === "messages";
-    const isWanted =
-      isJoined || this.#isNamed || this.#readers.isJoiningMessages;
-    const wasInGroup = isJoined || wasNamed || reader?.place !== undefined;
+    const { isJoined } = this;
+    const isWanted = this.#isForMessages || this.#readers.isJoiningMessages;
+    const wasInGroup =
+      isJoined || wasNamed || this.#isBarred || reader?.place !== undefined;
     if (reader && isWanted && wasInGroup) {
       this.#rejoinInNewSession(reader);
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
       opened.start(start);
       if (!start) this.#submitRejoin(opened);
-      this.#noteGapIfStoreLost();
+    } else if (this.#isBarred) {
+      // It waits for a token or a join that brings the group back.
     } else if (wasNamed) {
       const message = "the new session's token does not name the group";
-      this.#noteLoss({ name: "Forbidden", message });
+      const refusal = { name: "Forbidden", message };
+      if (this.#context.consumer && !this.#isLeaving) return this.#bar(refusal);
+      this.#noteLoss(refusal);
       this.#closeMessages();
     } else if (reader?.place && this.#precedesSession(reader.place)) {
       // Only the server had put the lost session into the group.
@@ -545,10 +641,14 @@ export class Membership {
     return isBeyond(this.#context.sessionStart(), place);
   }
 
-  #rejoinInNewSession(reader: Reader): void {
+  #forgetPlaceIfRolledBack(reader: Reader): void {
     if (reader.place && !this.#precedesSession(reader.place)) {
       reader.place = undefined;
     }
+  }
+
+  #rejoinInNewSession(reader: Reader): void {
+    this.#forgetPlaceIfRolledBack(reader);
     this.#rejoin(reader);
   }
 
@@ -564,9 +664,7 @@ export class Membership {
    * messages, because that needs no role.
    */
   #submitRejoin(reader: Reader): void {
-    for (const earlier of this.#readers.joinsOf(reader)) {
-      if (earlier.isRejoin) this.#withdraw(earlier);
-    }
+    this.#withdrawRejoins(reader);
     let rewind;
     if (reader.state === "continuing") {
       rewind = continuationOf(reader.place!);
@@ -584,7 +682,12 @@ export class Membership {
   }
 
   #noteGapIfStoreLost(): void {
-    if (!this.#context.takeLostStoreGap(this.name)) return;
+    const { consumer } = this.#context;
+    if (consumer?.takeLostStoreGap(this.name)) this.#noteGapOfJoin();
+  }
+
+  /** Notes a gap that `join` reports too. */
+  #noteGapOfJoin(): void {
     this.#restartReport = "incomplete";
     this.#noteGap();
   }
@@ -632,12 +735,14 @@ export class Membership {
       reader.reportGap();
     }
     const gap = this.#gap;
-    if (!gap) return;
+    // Without an error, the event says that the session is in the group.
+    if (!gap || (this.#isBarred && !gap.refusal)) return;
     this.#gap = undefined;
     // Another reader has kept the client in the group.
     if (readers.some(({ state }) => state === "reading")) delete gap.refusal;
     if (readers.some(({ listener }) => listener.showsGaps)) gap.isShown = true;
-    if (gap.isOfMessages && this.#restartReport === "complete") {
+    const isMissed = gap.isOfMessages && !this.#isBarred;
+    if (isMissed && this.#restartReport === "complete") {
       this.#restartReport = "incomplete";
     }
     // The store is written only after this function, so a crash can repeat the
@@ -660,6 +765,7 @@ export class Membership {
     this.#metadata = record.metadata;
     if (record.hasGap) this.#noteGap();
     this.#rewinds = record.rewinds;
+    this.#barredAfter = record.barredAfter;
     this.#restartReport = "complete";
     if (!record.messages) return;
     Object.assign(this.#openMessages(), record.messages, { place });
@@ -680,13 +786,16 @@ export class Membership {
    * The client resumes the previous one's session. `messages()` must rejoin from
    * its stored place if that client stopped during a rejoin. It must also with
    * `hasOrphans`: that client had unprocessed messages of an earlier session,
-   * which this session won't bring again.
+   * which this session won't bring again. So it is with those that it had when it
+   * was barred.
    */
   onRestored(hasOrphans: boolean): void {
     const reader = this.#readers.messages;
-    if (!reader) return;
+    if (!reader || this.#isBarred) return;
     const isContinuing = reader.state === "continuing";
-    const isInterrupted = hasOrphans || isContinuing || this.#gap !== undefined;
+    const wasBarred = this.#context.storedId() < (this.#barredAfter ?? 0);
+    const isInterrupted =
+      hasOrphans || wasBarred || isContinuing || this.#gap !== undefined;
     const isWanted = this.#isForMessages || isContinuing;
     if (!isInterrupted || !isWanted) return;
     this.#rejoin(reader);
@@ -731,12 +840,16 @@ export class Membership {
       metadata: this.#metadata,
       hasGap: this.#gap?.isOfMessages,
       rewinds: this.#rewinds,
+      barredAfter: this.#barredAfter,
     };
     this.#context.journal.set(key, record);
   }
 
   #storePlace(): void {
-    this.#context.storePlace(this.name, this.#readers.messages?.place);
+    const place = this.#readers.messages?.place;
+    // Only the place of a message has a part.
+    if (place?.part !== undefined) this.#context.consumer?.onBegun(this.name);
+    this.#context.storePlace(this.name, place);
   }
 
   // Readers and their requests
@@ -750,6 +863,12 @@ export class Membership {
   #withdraw(join: Request): void {
     this.#readers.joins.delete(join);
     this.#context.requests.fail(join, new ClosedError("the join is withdrawn"));
+  }
+
+  #withdrawRejoins(reader: Reader): void {
+    for (const join of this.#readers.joinsOf(reader)) {
+      if (join.isRejoin) this.#withdraw(join);
+    }
   }
 
   /** Stops reading for `messages()`, without leaving the group. */

@@ -41,6 +41,15 @@ export function isBeyond(position: Position, place: Place): boolean {
   return (position.part ?? Infinity) > (place.part ?? Infinity);
 }
 
+/**
+ * Whether a live message would overtake the rewind that a reader waits for. That
+ * rewind has it too, or else `skipsStart` shows a gap.
+ */
+export function precedesRewind(live: Position, place: Place): boolean {
+  if (place.rewind === undefined || place.seen === undefined) return false;
+  return live.epoch === place.epoch && live.revision <= place.seen;
+}
+
 /** Returns the place of a reader that gets the message at `position`. */
 export function placeAfter(position: Position, previous?: Place): Place {
   if (previous?.epoch !== position.epoch) return position;

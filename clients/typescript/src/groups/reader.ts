@@ -7,6 +7,7 @@ import {
   type Place,
   placeAfter,
   type Position,
+  precedesRewind,
   skipsStart,
 } from "./place.js";
 import type { Rewind } from "./rewinds.js";
@@ -37,10 +38,18 @@ export type ReaderKind = "messages" | "handle" | "presence";
  * - `continuing`: it gets nothing until the ack of the join from its place.
  * - `outside`: the server had added an earlier session to the group. The place
  *   remains, in case the server adds this one with a rewind.
+ * - `barred`: a consumer has lost its right to the group. The place remains, and
+ *   a rejoin continues from there. `reading` and `continuing` can lead here.
  * - `closed`: it gets nothing more. Every state can end here.
  */
 export type ReaderState =
-  "joining" | "waiting" | "reading" | "continuing" | "outside" | "closed";
+  | "joining"
+  | "waiting"
+  | "reading"
+  | "continuing"
+  | "outside"
+  | "barred"
+  | "closed";
 
 /** Receives what a reader reads. */
 export interface Listener {
@@ -136,6 +145,7 @@ export class Reader {
     if (this.state === "joining") return false;
     if (rewind && rewind.readerId !== this.id) return false;
     const { place } = this;
+    if (place && !rewind && precedesRewind(position, place)) return false;
     if (place && !rewind?.mayRepeat && !isBeyond(position, place)) return false;
     if (place && skipsStart(position, place)) this.noteGap();
     this.place = placeAfter(position, place);
@@ -162,6 +172,14 @@ export class Reader {
     const join = parsePosition(position);
     this.skipThrough = rewoundAfter ?? this.skipThrough;
     this.start(rewound ? { ...join, rewind } : join);
+  }
+
+  /**
+   * Starts with the rewind of a join, although the session may have been in the
+   * group before. It must not have had a message.
+   */
+  startAtRewind(join: Position, rewind: string): void {
+    this.start({ ...(this.place ?? join), rewind, seen: join.revision });
   }
 
   /** Takes the ack of the join from its place. */
