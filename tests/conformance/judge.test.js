@@ -171,6 +171,14 @@ const REJECTED = {
     /Forbidden without a cause/,
     [publish(3), ends(3, "Forbidden")],
   ],
+  "a failure at a stop of a publish that was stored": [
+    /Stopped, and the hub has all/,
+    [publish(3), STOP, ends(3, "Stopped"), logged(3)],
+  ],
+  "such a failure without a stop": [
+    /Stopped without a cause/,
+    [STOP, START, publish(3), ends(3, "Stopped")],
+  ],
   "an unknown outcome despite a tombstone": [
     /unknown without a cause/,
     [publish(3), LOSS, ends(3, "unknown")],
@@ -294,6 +302,9 @@ const ACCEPTED = {
   "an unknown outcome in a client that reads no tombstone": [
     [publish(3), LOSS, ends(3, "unknown")],
     { lacks: "tombstones" },
+  ],
+  "failures at a stop of publishes that were never sent": [
+    [publish(3), publish(4), STOP, ends(3, "Stopped"), ends(4, "BadRequest")],
   ],
   "a publish of a killed process": [[publish(3), publish(4), STOP, logged(3)]],
   "the beginning of a failed stream": [

@@ -3,6 +3,9 @@
  * the rest at most once. A transaction is stored whole or not at all. No request fails without a cause.
  */
 
+/** The outcomes that don't rule out an effect. */
+const NO_FAILURES = ["acknowledged", "unknown", "timedOut", "queued"];
+
 export function* checkPublishing(run) {
   for (const request of run.requests.values()) {
     const { kind, outcome, messages } = request;
@@ -40,6 +43,8 @@ function allowedOfPublish(request, run) {
   const { outcome, outcomeAt, isInvalid } = request;
   const faults = faultsOf(request, run);
   const mayBeRefused = isInvalid || faults.hasChangedRights;
+  // A client that stops may fail what it has never sent, under any name.
+  if (faults.isStopping && isFailure(outcome)) return ["none"];
   switch (outcome) {
     case undefined:
       return ["none", "all"];
@@ -65,6 +70,10 @@ function allowedOfPublish(request, run) {
     default:
       return [];
   }
+}
+
+function isFailure(outcome) {
+  return outcome !== undefined && !NO_FAILURES.includes(outcome);
 }
 
 function allowedOfStream(request, run) {

@@ -54,6 +54,7 @@ export class Client {
     const { socket } = this;
     socket?.close(this.breaks("1.18") ? 4000 : 1000);
     await Promise.race([socket?.closed, sleep(CLOSE_WAIT_MS)]);
+    this.requests.onStop();
   }
 
   /** Resumes with a new token. */

@@ -123,6 +123,18 @@ export class Requests {
     this.#lastSuccess = 0;
   }
 
+  onStop() {
+    for (const request of this.#queue) {
+      this.#finish(request, request.ackId ? "unknown" : "Stopped");
+    }
+  }
+
+  #sortByHash() {
+    const bucketOf = ({ ackId }) =>
+      ackId ? ackId % HASH_BUCKETS : HASH_BUCKETS;
+    this.#queue.sort((one, other) => bucketOf(one) - bucketOf(other));
+  }
+
   #wasExecuted({ ackId }, tombstone) {
     for (const [first, last] of tombstone?.executed ?? []) {
       if (ackId === last && this.#client.breaks("2.4")) continue;
