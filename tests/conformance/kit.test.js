@@ -13,11 +13,14 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
+import { Deployment } from "../support/js/deployment.js";
 import { binary, repositoryFile } from "../support/js/processes.js";
 import { until } from "../support/js/waiting.js";
 import { reference, runKit } from "./commands.js";
 import { readRules } from "./kit/rules.js";
 import { SCENARIOS } from "./scenarios/index.js";
+import { goOffline } from "./world/steps.js";
+import { CONFIG, World } from "./world/world.js";
 
 const HELLO = `echo '{"event":"hello","features":[]}'`;
 
@@ -170,5 +173,32 @@ describe("the kit", { concurrency: true }, () => {
     const { status, output } = await runKit(args, { cwd });
     assert.match(output, /5 passed, 0 failed/);
     assert.equal(status, 0);
+  });
+});
+
+describe("a world passes a client that", { concurrency: true }, () => {
+  async function startWorld(t) {
+    const deployment = await Deployment.start(t, 1, { toml: CONFIG });
+    const world = new World(deployment, "ada", 1);
+    await world.prepare(t, reference(2), { level: 2, showsFrames: true });
+    await world.start({});
+    return world;
+  }
+
+  test("has a pool of connections, and shows its refused attempts", async (t) => {
+    const world = await startWorld(t);
+    await world.intercept(() => {});
+    await world.settle();
+    const attempt = /→ GET \S*awps_connection_id.*\n.*← 502, by the kit/;
+    assert.match(world.trace.join("\n"), attempt);
+  });
+
+  test("fails an unsent publish when it stops", async (t) => {
+    const world = await startWorld(t);
+    goOffline(world);
+    await world.until("an attempt to resume", () => world.link.refused > 0);
+    world.application.publish(world.groups[0]);
+    await world.close();
+    assert.match(world.trace.join("\n"), /the publish of \d+ is Stopped/);
   });
 });

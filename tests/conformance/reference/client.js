@@ -1,8 +1,9 @@
 /**
  * A client that is written from the specification, to test the kit. It has the rules up to `level`, and a deliberate bug
- * wherever it asks `breaks(RULE)`. This file has its sockets and sessions.
+ * wherever it asks `breaks(BUG)`. This file has its sockets and sessions.
  */
 import { randomUUID } from "node:crypto";
+import http from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { CODECS } from "../wire/codecs.js";
@@ -19,6 +20,8 @@ export class Client {
   /** It is set while the client is online. */
   socket;
   #id = randomUUID();
+  /** Like many HTTP libraries, it uses the connection of a refused handshake again. */
+  #agent = new http.Agent({ keepAlive: true });
   #openCount = 0;
   #url;
   #needsUrl = true;
@@ -76,7 +79,11 @@ export class Client {
     const socket = await connect(
       this.session ? this.#resumeUrl() : this.#openUrl(),
       (frame) => this.#onFrame(frame, socket),
-      { codec: this.codec, timeoutMs: 2 * this.responseTimeoutMs },
+      {
+        codec: this.codec,
+        timeoutMs: 2 * this.responseTimeoutMs,
+        agent: this.#agent,
+      },
     );
     this.#watch(socket);
     if (this.session) {

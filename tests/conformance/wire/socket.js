@@ -16,11 +16,13 @@ const ABNORMAL = 1006;
 
 /**
  * Resolves to a socket with `send(frame)`, `close(code)`, `destroy()` and `closed`, a promise of the close code. No
- * frame comes before that. An HTTP error has its `status`. `timeoutMs` limits the handshake.
+ * frame comes before that. An HTTP error has its `status`. `timeoutMs` limits the handshake, and `agent` is a pool of
+ * connections.
  */
-export function connect(url, onFrame, { codec = CODECS.json, timeoutMs } = {}) {
+export function connect(url, onFrame, options = {}) {
+  const { codec = CODECS.json, timeoutMs, agent = false } = options;
   const request = http.get(url.replace(/^ws/, "http"), {
-    agent: false,
+    agent,
     timeout: timeoutMs,
     headers: {
       connection: "upgrade",

@@ -111,8 +111,7 @@ class TappedSocket {
   /** `refusal` is what `Tap.onHandshake` has returned. */
   begin(upstream, refusal) {
     const { url, headers } = this.#request;
-    const shown = url.replace(/(?<=token=[^&]{6})[^&]*(?=[^&]{6})/g, "…");
-    this.#note(`→ GET ${shown} (${headers["sec-websocket-protocol"]})`);
+    this.#note(`→ GET ${showUrl(url)} (${headers["sec-websocket-protocol"]})`);
     if (refusal === undefined) return this.#dial(upstream);
     this.#note(`← ${refusal}, by the kit`);
     if (refusal === "reset") this.#streams.down.resetAndDestroy();
@@ -246,6 +245,11 @@ function headOf(status, fields) {
     head += `${fields[index]}: ${fields[index + 1]}\r\n`;
   }
   return `${head}\r\n`;
+}
+
+/** Shortens the URL's tokens, for a trace. */
+export function showUrl(url) {
+  return url.replace(/(?<=token=[^&]{6})[^&]*(?=[^&]{6})/g, "…");
 }
 
 /** Returns JSON for a trace. */

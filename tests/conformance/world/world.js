@@ -5,7 +5,7 @@ import http from "node:http";
 
 import { Link } from "../../support/js/link.js";
 import { judge } from "../judge/judge.js";
-import { Tap } from "../wire/tap.js";
+import { showUrl, Tap } from "../wire/tap.js";
 import { Application } from "./application.js";
 import { Dice } from "./dice.js";
 import { Hub } from "./hub.js";
@@ -225,8 +225,11 @@ export class World extends Trial {
   /** The link leads each connection to any of the gateways. */
   async #startLink(t, showsFrames) {
     const interceptor = http.createServer(({ url }, response) => {
+      this.note(`a socket → GET ${showUrl(url)}`);
+      this.note("a socket ← 502, by the kit");
       this.#onIntercepted?.(url);
-      response.writeHead(502).end();
+      // Otherwise a client with a pool would make each further attempt on this connection.
+      response.writeHead(502, { connection: "close" }).end();
     });
     await once(interceptor.listen(0, "127.0.0.1"), "listening");
     t.after(() => interceptor.close());
