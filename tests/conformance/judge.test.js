@@ -108,6 +108,11 @@ const REJECTED = {
     [LOSS, sent(3), read(4), GAP],
     { ...PLAIN, ...STRICT },
   ],
+  "a gap after the next message of a token's group": [
+    /missed 3/,
+    [LOSS, sent(3), read(4), GAP],
+    { group: { historyMax: 0, inToken: true } },
+  ],
   "a message that was never stored": [/nobody else/, [send(3), got(3)]],
   "a message of another group": [
     /another group/,

@@ -51,9 +51,13 @@ function* checkMissing(reader, run) {
   }
 }
 
-/** A strict reader learns of a gap before its next message or `ready`. Another may learn of it after that message. */
+/**
+ * A strict reader learns of a gap before its next message or `ready`. So does each reader of a token's group, which
+ * `connected` puts it in. Another reader may learn of it after that message.
+ */
 function deadlineOf(reader, nextAt, run) {
-  if (reader.isStrict) return Math.max(nextAt, readyAt(reader));
+  const isStrict = reader.isStrict || reader.group.inToken;
+  if (isStrict) return Math.max(nextAt, readyAt(reader));
   return run.settledAfter(nextAt);
 }
 
