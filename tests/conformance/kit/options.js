@@ -17,7 +17,7 @@ Judges a client by the specification for clients. COMMAND starts its adapter, as
   --protocol NAME  only "json", or only "protobuf". Default: all that the adapter announces
   --seed N         selects other faults for the random test. Default: 1
   --jobs N         how many adapters run at a time. Default: 8
-  --patience N     the seconds after which a wait fails. Default: 40
+  --patience N     the seconds after which a wait fails. Default: 60
   --gateway FILE   the oncewire binary. Default: that in ONCEWIRE_BIN_DIR, PATH, or target/
   --verbose        shows the frames of what passes, too
 
@@ -31,7 +31,8 @@ const OPTIONS = {
   protocol: { type: "string" },
   seed: { type: "string", default: "1" },
   jobs: { type: "string", default: "8" },
-  patience: { type: "string", default: "40" },
+  // After a long outage, a client may lose 10 s to an attempt, and then back off for 30 s.
+  patience: { type: "string", default: "60" },
   gateway: { type: "string" },
   verbose: { type: "boolean", default: false },
   help: { type: "boolean", short: "h" },
