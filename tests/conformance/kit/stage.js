@@ -51,11 +51,14 @@ export class Stage extends Trial {
     this.kept = `long.${user}`;
     this.otherKept = `long.${user}.other`;
     this.short = `short.${user}`;
+    /** One more without history, whose name needs escapes in JSON. */
+    this.awkward = `plain.${user} "é\\`;
   }
 
   /** Starts the adapter, but not yet its client. All ends after test `t`. */
   async prepare(t) {
-    const groups = [this.plain, this.otherPlain, this.#witnessGroup];
+    const { plain, otherPlain, awkward } = this;
+    const groups = [plain, otherPlain, awkward, this.#witnessGroup];
     this.#witness = await Witness.start(t, this.hub, groups, (message) =>
       this.#log.push(message),
     );

@@ -1,9 +1,9 @@
-/** The adapter of the reference client: `adapter.js LEVEL [RULE]`. With a rule, the client breaks it. */
+/** The adapter of the reference client: `adapter.js LEVEL [BUG]`. A bug is a rule to break, or one of `ordinary_bugs.js`. */
 import readline from "node:readline";
 
 import { Client } from "./client.js";
 
-const [level, brokenRule] = process.argv.slice(2);
+const [level, bug] = process.argv.slice(2);
 let client;
 
 function report(event, fields) {
@@ -19,7 +19,7 @@ function start({ route, groups, protocol, responseTimeoutMs }) {
   const getUrl = async () => (await fetch(route)).text();
   client = new Client({
     level: Number(level),
-    breaks: (rule) => rule === brokenRule,
+    breaks: (name) => name === bug,
     getUrl,
     tokenGroups: groups,
     protocol,

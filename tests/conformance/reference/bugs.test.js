@@ -4,6 +4,7 @@ import { describe, test } from "node:test";
 
 import { python, reference, runKit } from "../commands.js";
 import { SCENARIOS } from "../scenarios/index.js";
+import { ORDINARY_BUGS } from "./ordinary_bugs.js";
 
 const SEED = process.env.ONCEWIRE_SEED ?? 1;
 const LEVELS = [1, 2, 3, 4];
@@ -46,8 +47,31 @@ describe("its scenarios fail a client that breaks", { concurrency: 4 }, () => {
   }
 });
 
+describe("a scenario explains the bug", { concurrency: 4 }, () => {
+  for (const [bug, { rule, title, message }] of Object.entries(ORDINARY_BUGS)) {
+    test(bug, async () => {
+      const level = Number.parseInt(rule);
+      const options = ["--level", level, "--rule", rule, "--protocol", "json"];
+      const command = reference(level, bug);
+      const args = [...options, ...PATIENCE, "--", ...command];
+      const { output } = await runKit(args);
+      const lines = output.split("\n");
+      const at = lines.indexOf(`FAIL ${rule} ${title} (json)`);
+      assert.ok(at >= 0, output);
+      assert.match(lines[at + 1], message);
+    });
+  }
+});
+
+function hasOwnBug({ rule, title }) {
+  const bugs = Object.values(ORDINARY_BUGS);
+  return bugs.some((bug) => bug.rule === rule && bug.title === title);
+}
+
 async function testRule(rule) {
-  const scenarios = SCENARIOS.filter((scenario) => scenario.rule === rule);
+  const scenarios = SCENARIOS.filter(
+    (scenario) => scenario.rule === rule && !hasOwnBug(scenario),
+  );
   const [{ level }] = scenarios;
   let command = reference(level, rule);
   let protocols = ["json", "protobuf"];

@@ -8,6 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { CODECS } from "../wire/codecs.js";
 import { connect } from "../wire/socket.js";
+import { withEscapingBugs } from "./escaping.js";
 import { Groups } from "./groups.js";
 import { backoffMs, Requests } from "./requests.js";
 
@@ -32,10 +33,10 @@ export class Client {
   #firstToken;
   #lastSequenceId = 0;
 
-  /** `options` has `level`, `breaks(rule)`, `getUrl()`, `tokenGroups`, `protocol`, `responseTimeoutMs` and `report(event, fields)`. */
+  /** `options` has `level`, `breaks(bug)`, `getUrl()`, `tokenGroups`, `protocol`, `responseTimeoutMs` and `report(event, fields)`. */
   constructor(options) {
     Object.assign(this, options);
-    this.codec = CODECS[options.protocol];
+    this.codec = withEscapingBugs(CODECS[options.protocol], this.breaks);
     this.requests = new Requests(this);
     this.groups = new Groups(this);
   }
@@ -46,7 +47,7 @@ export class Client {
         this.#onClose(await this.#useSocket());
       } catch (error) {
         console.error(error.message);
-        if (this.breaks("1.13")) return;
+        if (this.#givesUpAt(error)) return;
       }
       await sleep(backoffMs(this.#failures++));
     }
@@ -66,9 +67,22 @@ export class Client {
     this.socket.destroy();
   }
 
+  #givesUpAt({ isOfRoute }) {
+    if (isOfRoute && this.breaks("stop when the route fails")) return true;
+    return this.breaks("1.13");
+  }
+
+  async #fetchUrl() {
+    try {
+      return new URL(await this.getUrl());
+    } catch (error) {
+      throw Object.assign(error, { isOfRoute: true });
+    }
+  }
+
   /** Returns the close code, if there was a socket. */
   async #useSocket() {
-    if (this.#needsUrl) this.#url = new URL(await this.getUrl());
+    if (this.#needsUrl) this.#url = await this.#fetchUrl();
     this.#needsUrl = !this.session;
     const isOtherUser =
       this.session && this.session.subject !== this.#subject();
@@ -122,7 +136,9 @@ export class Client {
     }
     query.delete("access_token");
     if (this.breaks("1.11")) query.delete("hub");
-    return url.href;
+    if (!this.breaks("growing resume URL")) return url.href;
+    const attempts = this.session.resumeCount++;
+    return url.href + `&awps_connection_id=${connectionId}`.repeat(attempts);
   }
 
   /** Starts the wait for the socket's next frame. */
@@ -165,7 +181,7 @@ export class Client {
 
   #onConnected(frame, socket) {
     const sequenceId = this.breaks("1.15") ? this.#lastSequenceId : 0;
-    this.session = { ...frame, sequenceId, removals: 0 };
+    this.session = { ...frame, sequenceId, removals: 0, resumeCount: 0 };
     this.session.subject = this.#subject();
     this.#firstToken ??= frame.reconnectionToken;
     if (this.breaks("1.2")) this.session.reconnectionToken = this.#firstToken;

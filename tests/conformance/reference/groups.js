@@ -125,7 +125,7 @@ export class Groups {
     if (!group.isJoined && breaks("1.6") && !data.startsWith("marker")) return;
 
     if (breaks("3.9")) group.isInterrupted = false;
-    const isGapLate = breaks("4.6");
+    const isGapLate = breaks("4.6") || breaks("late gap");
     if (!isGapLate && !isEarly) this.#enter(group);
     report("message", { group: name, text: data });
     if (isGapLate) this.#enter(group);
@@ -179,7 +179,7 @@ export class Groups {
       if (ack.complete || (breaks("3.7") && ack.rewound > 10)) {
         group.isInterrupted = false;
       }
-      this.#enter(group);
+      if (!breaks("late gap")) this.#enter(group);
       if (!ack.rewound && !breaks("3.7")) group.place = ack.position;
     });
   }

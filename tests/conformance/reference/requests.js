@@ -3,6 +3,8 @@
 const IN_FLIGHT_MAX = 100;
 const BYTES_IN_FLIGHT_MAX = 2 * 2 ** 20;
 const LARGEST_ACK_ID = 2 ** 52;
+/** The size of Java's `HashMap` with 25 to 48 entries. */
+const HASH_BUCKETS = 64;
 const TEMPORARY_ERRORS = ["InternalServerError", "TooManyRequests"];
 
 export function backoffMs(failures) {
@@ -66,6 +68,7 @@ export class Requests {
 
   onResume() {
     const { breaks } = this.#client;
+    if (breaks("hash order after a resume")) this.#sortByHash();
     if (breaks("1.7") && !this.hasUnanswered) this.#ackId = 0;
     for (const request of this.#queue) {
       request.isInFlight = false;
@@ -106,6 +109,7 @@ export class Requests {
 
   onSessionLost(session) {
     const { breaks } = this.#client;
+    if (breaks("hash order in a new session")) this.#sortByHash();
     const sent = this.#queue.filter(({ ackId }) => ackId);
     for (const request of sent.filter(isPublish)) {
       if (this.#wasExecuted(request, session.tombstone)) {
@@ -199,6 +203,7 @@ export class Requests {
       this.#retryState = "pausing";
       const retry = () => {
         this.#retryState = undefined;
+        if (this.#client.breaks("hash order in a retry")) this.#sortByHash();
         this.#send();
       };
       setTimeout(retry, backoffMs(this.#retries++));

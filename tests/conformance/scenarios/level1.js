@@ -5,6 +5,7 @@ import { GAP } from "../kit/client.js";
 import { ROLES } from "../kit/stage.js";
 import {
   expectJoinsFirst,
+  expectManyResentInOrder,
   numbered,
   publishCountOf,
   refusalOf,
@@ -19,6 +20,15 @@ const BYTES_IN_FLIGHT_MAX = 4 * 2 ** 20;
 const BACKOFF_MS_MIN = 250;
 /** Far more attempts than a client that backs off makes in `BACKOFF_MS_MIN`. */
 const ATTEMPTS_MAX = 10;
+/** Apart from the last, each needs an escape in JSON. */
+const AWKWARD_TEXTS = [
+  'say "hi"',
+  "C:\\work\\new\\u0041\\",
+  "one\ntwo\r\n",
+  "\t\b\f\u0000\u0001\u001b\u001f",
+  ' {"data":[1]},/ ',
+  "é € 😀 \u007f %41 $1 &amp;",
+];
 
 const CONNECT = [
   {
@@ -29,6 +39,21 @@ const CONNECT = [
       await stage.loseSession();
       await stage.untilNewSession();
       expectNewUrl(stage);
+    },
+  },
+  {
+    rule: "1.1",
+    title: "a call of the route that fails is tried again",
+    async run(stage) {
+      await stage.start();
+      await stage.loseSession();
+      // An HTTP library may hide the first failure, by a retry of its own.
+      stage.route.fail("resets", 2);
+      stage.tap.mend();
+      await stage.until(
+        "another call of the route, and a new session",
+        () => stage.sessions.length > 1,
+      );
     },
   },
   {
@@ -199,6 +224,22 @@ const SEND = [
     },
   },
   {
+    rule: "1.7",
+    title: "texts and group names may have any character",
+    async run(stage) {
+      const { awkward, client } = stage;
+      stage.tap.loses = ({ type, text }) => {
+        if (type !== "undecodable") return;
+        stage.fail(`the client has sent a frame that is not valid: ${text}`);
+      };
+      await stage.start({ joins: [awkward] });
+      const requests = client.publish(awkward, ...AWKWARD_TEXTS);
+      await stage.expectOutcomes(requests, "acknowledged");
+      await stage.expectStored(awkward, AWKWARD_TEXTS);
+      await stage.expectRead(awkward, AWKWARD_TEXTS);
+    },
+  },
+  {
     rule: "1.8",
     title: "Duplicate is success",
     async run(stage) {
@@ -258,6 +299,16 @@ const SEND = [
       await stage.expectStored(plain, ["a", "b", "c", "d"]);
     },
   })),
+  {
+    rule: "1.9",
+    title: "many requests are sent again in order",
+    async run(stage) {
+      await stage.start();
+      await expectManyResentInOrder(stage, (lost) =>
+        refuseUntilRetry(stage, lost),
+      );
+    },
+  },
   {
     rule: "1.9",
     title: "a join is sent again too, with pauses",
@@ -338,6 +389,22 @@ function refuseInOrder(name, times) {
   };
 }
 
+/** Answers those of the `lost` texts that were sent with a temporary error, and any others until one is sent again. */
+function refuseUntilRetry(stage, lost) {
+  const refuse = (frame) =>
+    stage.socket.inject(refusalOf(frame, "InternalServerError"));
+  for (const frame of lost.flatMap((text) => stage.copiesOf(text))) {
+    refuse(frame);
+  }
+  stage.tap.loses = (frame) => {
+    if (frame.type !== "sendToGroup") return false;
+    const isRetry = stage.copiesOf(frame.data).length > 1;
+    if (isRetry) stage.tap.mend();
+    else refuse(frame);
+    return !isRetry;
+  };
+}
+
 function expectOldAckIds(stage, texts) {
   for (const text of texts) {
     const ids = new Set(stage.copiesOf(text).map(({ ackId }) => ackId));
@@ -381,6 +448,23 @@ const RESUME = [
     },
   },
   {
+    rule: "1.11",
+    title: "the resume URL does not grow",
+    async run(stage) {
+      const { plain, tap } = stage;
+      await stage.start({ joins: [plain] });
+      const refusals = [undefined, "reset", 503];
+      tap.onHandshake = ({ url }) => {
+        stage.guard(() => expectEachParameterOnce(url));
+        return refusals.shift();
+      };
+      for (const text of ["a", "b", "c"]) {
+        tap.cut();
+        await stage.deliver(plain, text);
+      }
+    },
+  },
+  {
     rule: "1.12",
     title: "unanswered requests are sent again before new ones",
     async run(stage) {
@@ -396,6 +480,14 @@ const RESUME = [
       await stage.expectOutcomes(requests, "acknowledged");
       expectOldAckIds(stage, ["a", "b", "c", "d"]);
       await stage.expectStored(plain, ["a", "b", "c", "d"]);
+    },
+  },
+  {
+    rule: "1.12",
+    title: "many requests are sent again in order",
+    async run(stage) {
+      await stage.start();
+      await expectManyResentInOrder(stage, () => stage.reconnect());
     },
   },
   {
@@ -455,6 +547,18 @@ const RESUME = [
     },
   },
 ];
+
+/** This reads the URL's text, because a client may have appended a second `?`. */
+function expectEachParameterOnce(url) {
+  const names = new Set();
+  for (const [, name] of url.matchAll(/[?&](\w+)=/g)) {
+    assert.ok(
+      !names.has(name),
+      `the resume URL has ${name} more than once. Build each from the client URL, not from the last attempt's`,
+    );
+    names.add(name);
+  }
+}
 
 const END = [
   {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { GAP } from "../kit/client.js";
 import { ROLES } from "../kit/stage.js";
 import { forget } from "../world/scenes.js";
-import { expectJoinsFirst } from "./shared.js";
+import { expectJoinsFirst, expectManyResentInOrder } from "./shared.js";
 
 const CLIENT_ID_LENGTH_MIN = 16;
 
@@ -99,6 +99,17 @@ const TOMBSTONES = [
       await stage.expectOutcomes(requests, "acknowledged");
       await stage.expectStored(plain, ["a", "b", "c"]);
       expectJoinsFirst(stage, [otherPlain]);
+    },
+  },
+  {
+    rule: "2.5",
+    title: "many publishes are sent again in order",
+    async run(stage) {
+      await stage.start();
+      await expectManyResentInOrder(stage, async () => {
+        await stage.loseSession();
+        await stage.untilNewSession();
+      });
     },
   },
   {

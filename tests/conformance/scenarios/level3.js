@@ -15,14 +15,13 @@ async function missOne(stage) {
   await stage.send(stage.kept, "b");
 }
 
+function holdNewSession(socket) {
+  if (!socket.isResume) socket.hold();
+}
+
 /** Opens the next session, and sends "c" to it before the gateway gets its continuation. `loses` is for the tap. */
 async function sendEarly(stage, loses) {
-  await stage.untilNewSession({
-    onHandshake(socket) {
-      if (!socket.isResume) socket.hold();
-    },
-    loses,
-  });
+  await stage.untilNewSession({ onHandshake: holdNewSession, loses });
   await stage.send(stage.kept, "c");
   await stage.untilForwarded("c");
   stage.tap.onHandshake = undefined;
@@ -205,6 +204,18 @@ const CONTINUATIONS = [
   },
   {
     rule: "3.7",
+    title: "without history, the gap comes before the next message",
+    async run(stage) {
+      stage.token.groups = [stage.plain];
+      await stage.start();
+      await stage.deliver(stage.plain, "a");
+      await expectGapFirst(stage, "b", "c", "d");
+      // Now the client may know that the group has no history, and take another path.
+      await expectGapFirst(stage, "e", "f", "g");
+    },
+  },
+  {
+    rule: "3.7",
     title: "after an empty continuation, its gap is not reported again",
     async run(stage) {
       const { client, kept } = stage;
@@ -260,15 +271,43 @@ const CONTINUATIONS = [
       await stage.send(plain, "b");
       await stage.untilForwarded("b");
       await stage.reconnect();
-      await stage.expectRead(
-        plain,
-        ["a", GAP, "b"],
-        ["a", "b", GAP],
-        ["a", GAP],
-      );
+      await stage.expectRead(plain, ["a", GAP, "b"], ["a", GAP]);
     },
   },
 ];
+
+/**
+ * Loses the session. Its successor gets the text `early` before the ack of any join, and `prompt` together with that
+ * ack, because a client that tells gaps and messages in different ways may then swap them. It has caught up at `last`.
+ */
+async function expectGapFirst(stage, early, prompt, last) {
+  const { client, plain, tap } = stage;
+  const read = client.read(plain);
+  const start = read.length;
+  await stage.loseSession();
+  await stage.untilNewSession({ onHandshake: holdNewSession });
+  await stage.send(plain, early);
+  await stage.untilForwarded(early);
+  await stage.allowTime(() => read.length > start);
+
+  const delayed = [];
+  tap.loses = (frame) => {
+    const isDelayed = frame.type === "ack" || frame.type === "message";
+    if (isDelayed) delayed.push(frame);
+    return isDelayed;
+  };
+  stage.socket.release();
+  await stage.allowTime(() => delayed.length > 0);
+  await stage.send(plain, prompt);
+  await stage.untilForwarded(prompt);
+  tap.mend();
+  stage.socket.inject(...delayed);
+
+  await stage.until("the event gap", () => read.includes(GAP, start));
+  const first = read[start];
+  assert.ok(first === GAP, `the application got "${first}" before the gap`);
+  await stage.deliver(plain, last);
+}
 
 /** Refuses the first join with the error `name`. */
 function refuseJoin(name) {

@@ -92,6 +92,7 @@ class TappedSocket {
     this.#request = request;
     this.#name = `socket ${tap.sockets.length + 1}`;
     this.#streams.down = stream.setNoDelay().on("error", () => {});
+    this.url = request.url;
     this.query = new URL(request.url, "http://tap").searchParams;
     /** The session that it resumes or has opened. */
     this.connectionId = this.query.get("awps_connection_id") ?? undefined;
@@ -121,8 +122,14 @@ class TappedSocket {
     this.#streams.down.end(headOf(refusal, fields));
   }
 
-  /** Sends a frame to the client, as if from the gateway. */
-  inject(frame) {
+  /** Sends frames to the client in one write, as if from the gateway. */
+  inject(...frames) {
+    this.#streams.down.cork();
+    for (const frame of frames) this.#write(frame);
+    this.#streams.down.uncork();
+  }
+
+  #write(frame) {
     this.#note(`← ${show(frame)}, by the kit`);
     const payload = this.codec.encode(frame, "down");
     for (let start = 0; start < payload.length; start += FRAGMENT_BYTES) {
@@ -224,7 +231,8 @@ class TappedSocket {
   }
 
   #decode(opcode, payload, direction) {
-    const undecodable = { type: "undecodable", hex: payload.toString("hex") };
+    const text = payload.toString(opcode === OPCODES.text ? "utf8" : "hex");
+    const undecodable = { type: "undecodable", text };
     if (opcode !== this.codec?.opcode) return undecodable;
     try {
       return { ...this.codec.decode(payload, direction) };
