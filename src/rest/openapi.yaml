@@ -2043,7 +2043,7 @@ components:
         dataType: { type: string, enum: [json, text, binary, protobuf] }
         data: { description: "By `dataType`: any JSON, a string, or base64." }
         metadata: { type: object, additionalProperties: { type: string } }
-        stream: { type: object, additionalProperties: true, description: "For a part of a stream, as clients receive it. `parts` is the number of joined text parts, if above 1. `lease` tells the attempts of a job apart." }
+        stream: { type: object, additionalProperties: true, description: "For a part of a stream, as clients receive it. `parts` is the number of joined text parts, if above 1. `lease` tells jobs and their attempts apart." }
     JobList:
       type: object
       required: [value]

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { memoryStore } from "oncewire-client";
+import { Hub, streamTexts } from "oncewire-client/server";
 
 import { fetchRest } from "../../../tests/support/js/service.js";
 import {
@@ -13,6 +14,7 @@ import {
   DOWN,
   next,
   PROTOCOLS,
+  publishAll,
   subscriptionsOf,
   unplug,
   until,
@@ -257,6 +259,33 @@ test("streams", async (t) => {
       const writer = await client.openStream("g", { job });
       assert.equal(writer.id, `${name}.${job.key}`);
     }
+  });
+
+  await t.test("two jobs with one id never make one whole text", async (t) => {
+    const [client, group] = [await connect(t, gateway), "lobby.shared"];
+    const hub = new Hub("chat", gateway.connectionString);
+    const subscription = await create();
+    await publishAll(client, subscription, [1, 2]);
+    const pull = `chat/subscriptions/${subscription}/:pull?max=2`;
+    const [a, b] = (await fetchRest(gateway, "POST", pull)).body.value;
+    const append = ({ delivery }, from, data, end = false) =>
+      hub.request("POST", `groups/${group}/streams/same/:append`, {
+        subscription,
+        delivery: delivery.id,
+        from,
+        parts: [{ dataType: "text", data }],
+        end,
+      });
+    const streams = (await client.group(group)).streams();
+
+    await append(a, 1, "a1");
+    await append(b, 1, "b1");
+    await append(a, 2, "a2", true);
+    let last;
+    for await (last of streams) if (last.status === "complete") break;
+    assert.deepEqual([last.text, last.truncated], ["a2", true]);
+    const { value } = await hub.history(group);
+    assert.equal(streamTexts(value).get("same"), "b1");
   });
 
   await t.test("a job's stream waits while 64 others are open", async (t) => {

@@ -113,8 +113,8 @@ export interface StreamPosition {
    */
   parts?: number;
   /**
-   * If the stream answers a job, the number of its lease, which differs in each
-   * attempt.
+   * If the stream answers a job, a number for its lease, which differs between
+   * jobs and between attempts.
    */
   lease?: number;
   /** True for the terminal message, whose data is an empty text. */

@@ -120,8 +120,8 @@ pub struct StreamPart {
     /// them. An Oncewire extension.
     #[n(4)]
     pub parts: u32,
-    /// If the stream answers a job, the number of the lease under which it is written. It is higher in each later
-    /// attempt, so it tells apart attempts that share a `stream_id`. An Oncewire extension.
+    /// If the stream answers a job, a number for the lease under which it is written. It differs between jobs, and is
+    /// higher in each later attempt, so it tells apart streams that share a `stream_id`. An Oncewire extension.
     #[n(5)]
     pub lease: Option<u64>,
 }

@@ -209,7 +209,7 @@ fn stream_message(streamed: &Streamed, part: u32, time: Time) -> Option<(Message
         is_end,
         error,
         parts: 1,
-        lease: stream.delivery().map(|delivery| delivery.lease),
+        lease: stream.delivery().map(|delivery| delivery.stream_lease()),
     });
     let message =
         Message::new(sender, payload, stream.options.metadata.clone()).with_detail(detail);

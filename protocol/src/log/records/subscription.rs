@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use minicbor::{Decode, Encode};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::BodyInfo;
 use super::ReserveClass::{Essential, Ordinary, Worker};
@@ -474,6 +475,16 @@ impl DeliveryId {
             lease: lease_text.parse().ok()?,
         };
         (itoa::Buffer::new().format(id.lease) == lease_text).then_some(id)
+    }
+
+    /// Returns the `lease` of the messages of a stream that answers this delivery.
+    ///
+    /// The jobs that one record leases all have the same `self.lease`, so readers could not tell their streams apart
+    /// by that. Adding a hash of the job's key keeps the order of its attempts. The hash has 48 bits, so that the sum
+    /// stays below 2^53. History stores the result, so it must never change.
+    pub fn stream_lease(&self) -> u64 {
+        let hash = xxh3_64_with_seed(&self.key.serial.to_le_bytes(), self.key.part.into());
+        self.lease.saturating_add(hash >> 16)
     }
 }
 

@@ -784,7 +784,7 @@ impl Oracle {
                 is_end,
                 error: streamed.error().cloned(),
                 parts: 1,
-                lease: streams::lease_of(stream).map(|(_, delivery)| delivery.lease),
+                lease: streams::lease_of(stream).map(|(_, delivery)| delivery.stream_lease()),
             })));
             let origin = Origin {
                 stream: Some(first_offset),
