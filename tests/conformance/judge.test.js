@@ -23,6 +23,8 @@ const RIGHTS = { event: "rights", group: "g" };
 const GAP = { event: "gap", reader: "r" };
 const READY = { event: "ready", reader: "r" };
 const END = { event: "end", reader: "r" };
+const HANDLE = { event: "open", reader: "h", group: "g", isHandle: true };
+const HANDLE_GAP = { event: "gap", reader: "h" };
 const PART = { stream: "s" };
 const IN_TRANSACTION = { transaction: "t" };
 
@@ -122,6 +124,14 @@ const REJECTED = {
   "an echo": [/noEcho/, [LOSS, read(3, { noEcho: true })]],
 
   "a gap in one session": [/without a cause/, [CUT, GAP], PLAIN],
+  "a gap long after that of a handle": [
+    /r was told of a gap without a cause/,
+    [{ ...HANDLE, rewind: true }, HANDLE_GAP, SETTLED, GAP],
+  ],
+  "a gap of a handle that only its group's gap would excuse": [
+    /h was told of a gap without a cause/,
+    [HANDLE, HANDLE_GAP, GAP],
+  ],
   "a gap after a restart in one session": [
     /without a cause/,
     [STOP, START, GAP],

@@ -114,9 +114,9 @@ function newClient(settings) {
     report("session", { connectionId }),
   );
   client.on("gap", ({ group, error }) => {
+    for (const reader of handles.keys()) reportGaps(reader);
     // The protocol has no event for a lost group. Another gap comes if it returns.
     if (!error) report("gap", { group });
-    for (const reader of handles.keys()) reportGaps(reader);
   });
   for (const name of ["disconnected", "renewed", "gap", "sessionLost"]) {
     client.on(name, (event) => console.error(name, JSON.stringify(event)));

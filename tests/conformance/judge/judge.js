@@ -16,7 +16,7 @@
  * | `stop`, `start` | | before the client's process ends or begins. `stop` may have `endSession` |
  * | `rights` | `group` | before the client's access to the group changes |
  * | `settled` | | when all faults have ended, the queue is empty, and each reader has a message that was sent after that |
- * | `open` | `reader`, `group`, `isStrict`?, `rewind`? | before the reader's first event |
+ * | `open` | `reader`, `group`, `isHandle`?, `isStrict`?, `rewind`? | before the reader's first event |
  * | `ready` | `reader` | when its join has succeeded, or its token has put it into the group |
  * | `message` | `reader`, `id` | when the application gets the message, or for a consumer, commits it |
  * | `gap` | `reader` | when the client reports a gap |

@@ -107,6 +107,14 @@ function causeOf(reader, time, run) {
   if (group.rightsAt < time) return "a change of its rights";
 
   const settledAt = run.settledBefore(time);
+  // A client may have one event for all readers of a group. The handle's gap needs a cause of its own.
+  const hasGap = (other) =>
+    other.isHandle &&
+    other.group === group &&
+    other.gap.some((gapAt) => settledAt < gapAt && gapAt < time);
+  if (!reader.isHandle && [...run.readers.values()].some(hasGap)) {
+    return "a gap of a handle";
+  }
   const loss = run.between("sessionEnd", settledAt, time);
   if (!loss) return undefined;
   if (group.historyMax === 0) return "no history";

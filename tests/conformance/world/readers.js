@@ -78,7 +78,7 @@ export class Readers {
 
   newHandle(group, rewind) {
     const name = `handle ${this.#handles.size + 1}`;
-    const fields = { isStrict: true, rewind: rewind > 0 };
+    const fields = { isHandle: true, isStrict: true, rewind: rewind > 0 };
     const handle = new Reader(this.#world, name, group, fields);
     this.#handles.set(name, handle);
     return handle;
