@@ -21,6 +21,7 @@ FEATURES = [
     "store",
     "queue",
     "restartHistory",
+    "rightsHistory",
     "strictGaps",
     "skipsStreams",
     "badRoutes",

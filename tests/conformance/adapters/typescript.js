@@ -22,6 +22,8 @@ const FEATURES = [
   "store",
   "endSession",
   "restartHistory",
+  "rightsHistory",
+  "strictGaps",
   "badRoutes",
 ];
 /** Around a write to the store, so that kills fall on both sides of it. */

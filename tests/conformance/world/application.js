@@ -49,6 +49,11 @@ export class Application {
     return !this.#adapter.isStopping;
   }
 
+  /** True if each request of the current process has its outcome. */
+  get isAnswered() {
+    return this.#pending.size === 0;
+  }
+
   /** Starts the client, and waits until it reads all groups. */
   async start(settings) {
     const world = this.#world;
@@ -60,7 +65,7 @@ export class Application {
       if (!this.#joins(group) && world.rights[group] !== "role") {
         world.readers.of(group).onReady();
       }
-      if (world.can("handles")) this.open(group);
+      if (world.handleGroups.includes(group)) this.open(group);
     }
     if (world.can("jobs")) {
       this.#adapter.tell("work", { subscription: world.queue });
@@ -192,9 +197,10 @@ export class Application {
     for (const group of joined) this.join(group);
   }
 
-  /** Returns true if each process joins the group when it starts. A client with handles opens those instead. */
+  /** Returns true if each process joins the group when it starts, instead of opening a handle. */
   #joins(group) {
-    return this.#world.rights[group] !== "named" && !this.#world.can("handles");
+    const { rights, handleGroups } = this.#world;
+    return rights[group] !== "named" && !handleGroups.includes(group);
   }
 
   /** A client may refuse to mix these requests with handles, so they replace the group's handles. */

@@ -134,7 +134,15 @@ export const KINDS = [
     name: "restarts and changing rights",
     level: 4,
     isConsumer: true,
-    steps: [...SENDS, ...RESTARTS, ...FAULTS, ...LOSSES, ...CHANGES],
+    opening: [scenes.regainHistory],
+    steps: [
+      ...SENDS,
+      ...RESTARTS,
+      ...FAULTS,
+      ...LOSSES,
+      ...CHANGES,
+      scenes.deployWithoutRight,
+    ],
   },
   {
     // Nor here.

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { connect } from "../wire/socket.js";
 import { goOffline, hang, loseSession, waitBriefly } from "./steps.js";
-import { HISTORY_MAX } from "./world.js";
+import { ACCESS, HISTORY_MAX } from "./world.js";
 
 /** The link lets two such messages through, and stalls in the third. */
 const MESSAGE_BYTES = 2_000;
@@ -150,6 +150,43 @@ export async function killInHandler(world) {
   );
   await application.stop("kill");
   await application.restart();
+}
+
+/** One of the consumer's processes has a token without a group. The next has the group again, in any way. */
+export async function deployWithoutRight(
+  world,
+  group = world.dice.pick(world.groups),
+) {
+  const { application, dice, groups, sender } = world;
+  const ways = ["close", "suspend", "kill"];
+  await application.stop(dice.pick(ways));
+  world.setAccess(group, "none");
+  await world.revoke();
+  await application.restart();
+  // The client knows of its loss once it has an answer from the gateway.
+  application.publish(groups.find((other) => other !== group));
+  await waitBriefly(world, () => application.isAnswered);
+  await sender.send([group, group]);
+  await application.stop(dice.pick(ways));
+  world.setAccess(group, dice.pick(ACCESS));
+  await world.revoke();
+  await application.restart();
+}
+
+/** As a world's first step, nothing excuses a gap here if the consumer keeps its place without the right. */
+export async function regainHistory(world) {
+  const { events, groups, readers, sender } = world;
+  const reader = readers.of(groups[2]);
+  await sender.send([reader.group]);
+  await world.settle();
+  await deployWithoutRight(world, reader.group);
+  if (!world.has("rightsHistory")) return;
+  const missed = sender.lastId;
+  await world.settle();
+  const hasIt = ({ event, id }) => event === "message" && id === missed;
+  if (!events.some(hasIt)) {
+    world.fail(`${reader.name} has not got ${missed} when its right came back`);
+  }
 }
 
 /** Ends the session and removes its tombstone, after a publish whose ack is lost. */

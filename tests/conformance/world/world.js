@@ -50,6 +50,8 @@ export class World extends Trial {
   /** By group, one of `ACCESS`, or `"none"`. */
   rights = {};
   hasChangedRights = false;
+  /** The groups that the application begins to read through handles. It reads the others through their own readers. */
+  handleGroups = [];
   /** While this is set, it gets the path of each of the client's connections, which then fail. */
   #onIntercepted;
 
@@ -92,6 +94,9 @@ export class World extends Trial {
     this.record({ event: "group", group: queue, historyMax: 0 });
     for (const group of groups) {
       this.rights[group] = dice.pick(access);
+      if (this.can("handles") && dice.pick([true, false])) {
+        this.handleGroups.push(group);
+      }
       const historyMax = HISTORY_MAX[group.split(".")[0]];
       const inToken = this.#isOnlyInToken(group);
       this.record({ event: "group", group, historyMax, inToken });
@@ -181,6 +186,7 @@ export class World extends Trial {
     application.database?.release();
     await application.restart();
     await application.awaitAnswers();
+    await this.#joinLostGroups();
     await this.#awaitMarkers();
     await this.#awaitJoins();
     this.record({ event: "settled" });
@@ -206,7 +212,8 @@ export class World extends Trial {
 
   #isOnlyInToken(group) {
     const access = this.rights[group];
-    return access === "named" || (access === "both" && this.can("handles"));
+    const isJoined = !this.handleGroups.includes(group);
+    return access === "named" || (access === "both" && !isJoined);
   }
 
   #claims() {
@@ -262,6 +269,18 @@ export class World extends Trial {
       if (this.rights[group] === "none") this.setAccess(group, "role");
     }
     await this.revoke();
+  }
+
+  /** An adapter with handles can't keep trying a refused group by itself, because a join may not be mixed with those. */
+  async #joinLostGroups() {
+    if (!this.hasChangedRights || !this.has("handles")) return;
+    for (const group of this.groups) {
+      const mayBeLost = this.rights[group] === "role";
+      if (mayBeLost && this.readers.of(group).isOwed) {
+        this.application.join(group);
+      }
+    }
+    await this.application.awaitAnswers();
   }
 
   /** Waits until each reader has a new message. One that is told of a gap meanwhile needs another. */
