@@ -252,3 +252,37 @@ test("handles continue before an unread messages(), whose rewinds would fill the
   await until("the last message", () => messages.at(-1)?.data.json === "last");
   assert.deepEqual([messages.length, handle.gaps, scene.log], [121, 0, []]);
 });
+
+test("messages that were dropped unread are a gap once messages() is called", async (t) => {
+  const group = "dropped";
+  const scene = await signIn(t, { groups: [group] });
+  scene.listen();
+  let count = 0;
+  void (async () => {
+    for await (const _ of scene.client.group(group)) count++;
+  })();
+  const text = "x".repeat(1_000_000);
+  for (const number of numbers(35)) {
+    await hub.publish(group, { text });
+    await until("the message", () => count === number);
+  }
+  assert.deepEqual(scene.log, []);
+  await assert.rejects(scene.client.messages().next(), {
+    name: "MessagesDroppedError",
+  });
+  assert.deepEqual(scene.log, [`gap ${group}`]);
+});
+
+test("a consumer that calls messages() late is not told of a loss that is over", async (t) => {
+  const group = "kept.repaired";
+  const options = { store: memoryStore(), acknowledge: "processed" };
+  const scene = await signIn(t, { groups: [group] }, options);
+  scene.listen();
+  await scene.renew({ groups: [] });
+  await send(group, 1);
+  await scene.renew({ groups: [group] });
+  assert.deepEqual(scene.log.splice(0), [`Forbidden ${group}`]);
+  void scene.read(scene.client.messages());
+  await scene.logged(1);
+  assert.deepEqual(scene.log, [1]);
+});

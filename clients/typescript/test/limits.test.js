@@ -711,6 +711,7 @@ test("an unread handle holds 30,000 messages, and never holds up the session", a
   assert.equal(handle.gaps, 0);
   await deliver([30_001]);
   assert.equal(handle.gaps, 1);
+  assert.deepEqual(client.events.gap, [{ group: handle.name }]);
   await assert.rejects(next(handle[Symbol.asyncIterator]()), {
     name: "MessagesDroppedError",
   });

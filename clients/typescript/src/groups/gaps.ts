@@ -25,8 +25,8 @@ export interface Gap {
 export interface DueGap {
   /** Why a reader has lost the group. */
   refusal?: ErrorDetail;
-  isOfMessages?: boolean;
-  isOfHandles?: boolean;
+  isOfMessages?: true;
+  isOfHandles?: true;
   /** True if a hook or a watch shows the gap itself. */
   isShown?: boolean;
 }
@@ -58,13 +58,17 @@ export class Gaps {
   }
 
   tell(group: string, gap: DueGap): void {
-    if (gap.isOfMessages && !this.#isMessagesCalled) {
-      const { refusal } = gap;
-      this.#set(group, { ...this.#untold.get(group), gap: { refusal } });
+    const { refusal } = gap;
+    const untold = this.#untold.get(group);
+    // A consumer keeps its place, so its loss can end without a gap that would
+    // replace this one.
+    const mayWait = gap.isOfMessages && (!refusal || untold?.isLost);
+    if (mayWait && !this.#isMessagesCalled) {
+      this.#set(group, { ...untold, gap: { refusal } });
       if (!gap.isOfHandles) return;
     }
     const event: Gap = { group };
-    if (gap.refusal) event.error = failureOf(gap.refusal);
+    if (refusal) event.error = failureOf(refusal);
     this.#emit(event, gap.isShown);
   }
 

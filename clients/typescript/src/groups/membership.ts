@@ -97,8 +97,8 @@ export interface StoredMembership {
   isNamed: boolean;
   messages?: StoredReader;
   metadata?: Metadata;
-  /** True if `messages()` has a gap that has yet to be told. */
-  hasGap?: boolean;
+  /** A gap of `messages()` that has yet to be told. */
+  gap?: DueGap;
   rewinds: readonly Rewind[];
   barredAfter?: number;
 }
@@ -239,7 +239,10 @@ export class Membership {
     if (reader.state === "closed") return;
     this.#readers.close(reader);
     for (const request of this.#readers.joinsOf(reader)) {
-      if (request.copies === 0) this.#withdraw(request);
+      if (request.copies > 0) continue;
+      this.#withdraw(request);
+      // The other readers' gap may have waited for it.
+      if (request.isRejoin) this.reportGap();
     }
     this.#context.onHandleClosed();
   }
@@ -763,7 +766,7 @@ export class Membership {
     this.#joinedFor = record.joinedFor;
     this.#isNamed = record.isNamed;
     this.#metadata = record.metadata;
-    if (record.hasGap) this.#noteGap();
+    this.#gap = record.gap;
     this.#rewinds = record.rewinds;
     this.#barredAfter = record.barredAfter;
     this.#restartReport = "complete";
@@ -830,6 +833,7 @@ export class Membership {
       return;
     }
     const reader = this.#readers.messages;
+    const { isOfMessages, refusal } = this.#gap ?? {};
     const record: StoredMembership = {
       joinedFor: this.#joinedFor,
       isNamed: this.#isNamed,
@@ -838,7 +842,7 @@ export class Membership {
         skipThrough: reader.skipThrough,
       },
       metadata: this.#metadata,
-      hasGap: this.#gap?.isOfMessages,
+      gap: isOfMessages && { isOfMessages, refusal },
       rewinds: this.#rewinds,
       barredAfter: this.#barredAfter,
     };
