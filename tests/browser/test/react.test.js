@@ -229,8 +229,12 @@ test("useLatest has the newest message after a burst, a reload and a lost sessio
   );
   await page.again();
   assert.deepEqual(await page.evaluate(takeRendered), [100]);
+  const logged = [];
+  page.on("console", (message) => logged.push(message.text()));
   await scene.sleep(() => scene.publish(101, 102, 103));
   await page.expect(value, 103);
+  // The hook's own listener does not count as the application's.
+  assert.match(logged.join(), /the session is lost/);
   assert.equal(received, 1);
 
   const state = () => {

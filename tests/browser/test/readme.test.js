@@ -5,6 +5,7 @@ import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import { test } from "node:test";
 
+import { Gateway } from "../../support/js/gateway.js";
 import { page as docsPage } from "../../support/js/pages.js";
 import { repositoryFile } from "../../support/js/processes.js";
 import { KEY_OF_DEV } from "../../support/js/reader.js";
@@ -19,11 +20,10 @@ const PAGE = `<!doctype html>
 <script type="module">${docsPage("README.md").block("js", "OncewireClient")}</script>`;
 
 /** Serves the page, the client and `/api/url`. Returns the origin. */
-async function serveApplication(t, gateway) {
+async function serveApplication(t, service) {
   const client = await readFile(
     repositoryFile("clients/typescript/dist/browser.js"),
   );
-  const service = serviceOf({ endpoint: gateway.origin }, { key: KEY_OF_DEV });
   const { url } = await service.getClientAccessToken({
     roles: ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"],
   });
@@ -60,7 +60,8 @@ async function open(browser, origin) {
 test("the README's page publishes in protobuf, and goes on reading after the gateway is killed", async (t) => {
   const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway, { breaksConnections: true });
-  const origin = await serveApplication(t, gateway);
+  const service = serviceOf({ endpoint: gateway.origin }, { key: KEY_OF_DEV });
+  const origin = await serveApplication(t, service);
   const first = await open(browser, origin);
   await gateway.restart();
   const second = await open(browser, origin);
@@ -70,4 +71,27 @@ test("the README's page publishes in protobuf, and goes on reading after the gat
   assert.deepEqual(second.logged, ["hello"]);
   assert.match(first.sockets.at(-1), /^wss:.*awps_connection_id=/);
   assert.ok(first.frames.every(Buffer.isBuffer), "all frames are binary");
+});
+
+test("the README's page tells of a gap if its session is lost, and the gateway has no history", async (t) => {
+  const guests = [];
+  t.after(() => Promise.all(guests.map((leave) => leave())));
+  const service = serviceOf(await Gateway.start(t));
+  const browser = await Browser.launch(
+    { welcome: (leave) => guests.push(leave) },
+    { breaksConnections: true },
+  );
+  const { logged } = await open(browser, await serveApplication(t, service));
+  await service.closeAllConnections();
+  await until("the gap", () => logged.length > 1);
+  await service
+    .group("lobby")
+    .sendToAll("later", { contentType: "text/plain" });
+  await until("the next message", () => logged.length > 2);
+
+  assert.deepEqual(logged, [
+    "hello",
+    "lobby may have missed messages",
+    "later",
+  ]);
 });

@@ -93,6 +93,7 @@ export class Room {
     this.#client.on("connected", () => listener.onSocket(true));
     this.#client.on("disconnected", () => listener.onSocket(false));
     this.#client.on("sessionLost", () => this.#interruptAnswers());
+    this.#client.on("gap", () => this.#interruptAnswers());
     this.#client.on(
       "frame",
       ({ frame }) =>
