@@ -368,7 +368,7 @@ export class OncewireClient {
    * A page, or a client that has called `group`, `subscribe` or `watch`, need
    * not read messages. It keeps that many for the next iteration. If it has
    * dropped some, or the previous client has stopped with them, that iteration
-   * throws the same error. Its groups cause no event `gap` until the first call.
+   * throws the same error. See also the event `gap`.
    */
   messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
     // The store, which may have gaps of the previous client, is read by then.

@@ -273,8 +273,8 @@ export interface ClientEvents {
    * the group. Without, the session is in it, and the group's next message has
    * yet to come, so what you load now lacks nothing that you won't get.
    *
-   * The gaps of `messages()` come only once it has been called, except that a
-   * consumer learns of an `error` at once. After a restart, a gap may be
+   * The gaps of `messages()` come only once it has been called, or at once in
+   * a consumer. After a restart, a gap may be
    * repeated. Without a listener, a warning goes to the console.
    */
   gap: Gap;

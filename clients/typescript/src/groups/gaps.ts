@@ -59,12 +59,8 @@ export class Gaps {
 
   tell(group: string, gap: DueGap): void {
     const { refusal } = gap;
-    const untold = this.#untold.get(group);
-    // A consumer keeps its place, so its loss can end without a gap that would
-    // replace this one.
-    const mayWait = gap.isOfMessages && (!refusal || untold?.isLost);
-    if (mayWait && !this.#isMessagesCalled) {
-      this.#set(group, { ...untold, gap: { refusal } });
+    if (gap.isOfMessages && !this.#isMessagesCalled) {
+      this.#set(group, { ...this.#untold.get(group), gap: { refusal } });
       if (!gap.isOfHandles) return;
     }
     const event: Gap = { group };

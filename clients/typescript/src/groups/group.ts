@@ -104,22 +104,7 @@ export function openGroup(
       );
     }
     isIterated = true;
-    return cancellable(async function* () {
-      try {
-        for (;;) {
-          const message = await feed.take();
-          if (!message) return;
-          if (message === GAP) {
-            for (const item of convertGap()) yield item;
-            continue;
-          }
-          const item = convert(message);
-          if (item) yield item;
-        }
-      } finally {
-        close();
-      }
-    }, close);
+    return cancellable(() => drain(feed, close, convert, convertGap), close);
   }
 
   return {
@@ -139,4 +124,27 @@ export function openGroup(
     setMetadata: handle.setMetadata,
     close,
   };
+}
+
+/** Gives out a handle's queue, converted, and closes the handle at the end. */
+async function* drain<T>(
+  feed: Feed<GroupMessage | typeof GAP>,
+  close: () => void,
+  convert: (message: GroupMessage) => T | undefined,
+  convertGap: () => T[],
+): AsyncGenerator<T, void> {
+  try {
+    for (;;) {
+      const message = await feed.take();
+      if (!message) return;
+      if (message === GAP) {
+        for (const item of convertGap()) yield item;
+        continue;
+      }
+      const item = convert(message);
+      if (item) yield item;
+    }
+  } finally {
+    close();
+  }
 }

@@ -712,7 +712,8 @@ export class Membership {
 
   /** Returns the gap to tell, with a reader or else `messages()` added to it. */
   #dueGap(reader?: Reader): DueGap {
-    const gap = (this.#gap ??= {});
+    this.#gap ??= {};
+    const gap = this.#gap;
     if (reader?.isHandle) gap.isOfHandles = true;
     else gap.isOfMessages = true;
     if (reader?.listener.showsGaps) gap.isShown = true;
