@@ -127,12 +127,15 @@ pub enum ConnectError {
         /// The beginning of the response's body.
         body: String,
     },
-    /// Somebody other than the gateway responded with 404. Traefik, for example, does so while a container
-    /// is replaced.
+    /// Somebody other than the gateway responded with a status from 400 to 499. For example, Traefik sends 404
+    /// while a container is replaced, and a hotel's network may send 403.
     #[error(
-        "status 404, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
+        "status {status}, which is not a gateway's: a proxy or the network does not pass the request on, or the endpoint URL is wrong"
     )]
-    NoRoute,
+    Foreign {
+        /// The HTTP status.
+        status: u16,
+    },
     /// The WebSocket handshake failed for another reason.
     #[error("the WebSocket handshake failed: {0}")]
     Handshake(Box<dyn std::error::Error + Send + Sync>),
@@ -146,8 +149,8 @@ pub enum ConnectError {
 
 impl ConnectError {
     /// Returns true if the gateway seems unable to take the client for now: it responded with status 429 or
-    /// 503, closed the socket before the session started, or did not respond in time, or a proxy has no route
-    /// to it.
+    /// 503, closed the socket before the session started, or did not respond in time, or somebody else has
+    /// refused the request on its way.
     pub fn is_busy(&self) -> bool {
         matches!(
             self,
@@ -155,7 +158,7 @@ impl ConnectError {
                 status: 429 | 503,
                 ..
             } | Self::Closed(_)
-                | Self::NoRoute
+                | Self::Foreign { .. }
                 | Self::Timeout
         )
     }

@@ -89,7 +89,7 @@ impl Event {
     fn is_warning(&self) -> bool {
         if let Self::ConnectFailed(error) = self {
             // The URL or its token may be wrong.
-            return matches!(**error, ConnectError::NoRoute) || error.is_final();
+            return matches!(**error, ConnectError::Foreign { .. }) || error.is_final();
         }
         matches!(
             self,

@@ -246,8 +246,9 @@ impl Dialer {
                 let code = response.headers().get("x-ms-error-code");
                 let is_from_gateway =
                     code.is_some_and(|code| code.as_bytes().starts_with(b"Error."));
-                if response.status() == 404 && !is_from_gateway {
-                    return Err(ConnectError::NoRoute);
+                if response.status().is_client_error() && !is_from_gateway {
+                    let status = response.status().as_u16();
+                    return Err(ConnectError::Foreign { status });
                 }
                 let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
                 // The error page of a proxy may quote the URL with its tokens, which must not appear in an

@@ -126,8 +126,8 @@ struct Notices {
     /// True if the user has been told that the client is trying to connect or resume, and it has not
     /// succeeded yet. Further failed attempts get no notice.
     is_connecting: bool,
-    /// True if the user has been told of somebody else's 404 since the last disconnect.
-    has_no_route: bool,
+    /// True if the user has been told of somebody else's refusal since the last disconnect.
+    has_foreign_refusal: bool,
     /// The gateway's error message for the last request that the client retried. A retry gets a notice only
     /// if its error message differs from this one.
     last_refusal: String,
@@ -138,7 +138,7 @@ impl Notices {
     fn describe(&mut self, event: &Event) -> Option<String> {
         match event {
             Event::Disconnected { reason } => {
-                self.has_no_route = false;
+                self.has_foreign_refusal = false;
                 self.is_connecting = true;
                 Some(format!(
                     "{}; trying to resume",
@@ -146,10 +146,10 @@ impl Notices {
                 ))
             }
             Event::ConnectFailed(error)
-                if matches!(**error, ConnectError::NoRoute) && !self.has_no_route =>
+                if matches!(**error, ConnectError::Foreign { .. }) && !self.has_foreign_refusal =>
             {
                 self.is_connecting = true;
-                self.has_no_route = true;
+                self.has_foreign_refusal = true;
                 Some(format!("{error}; trying again"))
             }
             Event::ConnectFailed(error) if !self.is_connecting => {
