@@ -367,19 +367,23 @@ describe("a consumer's rewind", CONCURRENT, () => {
     assert.deepEqual(consumer.gaps, []);
   });
 
-  test("counts again once 10,000 later groups have been read", async (t) => {
-    for (const [later, expected] of [
-      [9_999, 0],
-      [10_000, 2],
+  test("is a gap in every group once the store has read 10,000 groups", async (t) => {
+    for (const [groupCount, rewound] of [
+      [9_999, 1],
+      [10_000, 0],
     ]) {
       const consumer = await afterTwoOrders(t);
       await consumer.client.leave(consumer.group);
       await consumer.stop();
-      const keys = numbers(later - 1).map((number) => `begun/${number}`);
+      const keys = numbers(groupCount - 1).map((number) => `begun/${number}`);
       await consumer.store.write(new Map(keys.map((key) => [key, "true"])));
+      await hub.publish(consumer.other, { json: 3 });
       await consumer.start();
-      await consumer.join({}, consumer.other);
-      assert.equal((await consumer.join(REWIND)).rewound, expected);
+      const first = await consumer.join(REWIND, consumer.other);
+      assert.equal(first.rewound, rewound);
+      // The store may have forgotten this group by now.
+      const again = await consumer.join(REWIND);
+      assert.deepEqual([again.rewound, again.complete], [0, false]);
     }
   });
 

@@ -32,7 +32,9 @@ export class Consumer {
 
   /** False if a rewind could bring a message that has been processed. */
   mayRewind(group: string): boolean {
-    return !this.#isStoreLost && !this.#begun.has(group);
+    // A full set may have forgotten the group.
+    if (this.#isStoreLost || this.#begun.isFull) return false;
+    return !this.#begun.has(group);
   }
 
   onBegun(group: string): void {
@@ -71,6 +73,10 @@ class StoredSet {
 
   restore(stored: Stored): void {
     for (const [name] of stored.list(this.#prefix)) this.#names.add(name);
+  }
+
+  get isFull(): boolean {
+    return this.#names.size >= GROUPS_MAX;
   }
 
   has(name: string): boolean {
