@@ -67,8 +67,9 @@ export class Client {
     this.socket.destroy();
   }
 
-  #givesUpAt({ isOfRoute }) {
+  #givesUpAt({ status, isOfRoute }) {
     if (isOfRoute && this.breaks("stop when the route fails")) return true;
+    if (status === 403 && this.breaks("stop at any 403")) return !this.session;
     return this.breaks("1.13");
   }
 

@@ -37,6 +37,11 @@ export const ORDINARY_BUGS = {
     title: "a call of the route that fails is tried again",
     message: /waiting for another call of the route/,
   },
+  "stop at any 403": {
+    rule: "1.13",
+    title: "a 400, 401 or 403 that is not the gateway's is tried again",
+    message: /waiting for another attempt after a 403 without x-ms-error-code/,
+  },
   "growing resume URL": {
     rule: "1.11",
     title: "the resume URL does not grow",

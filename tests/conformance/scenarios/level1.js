@@ -520,6 +520,28 @@ const RESUME = [
   },
   {
     rule: "1.13",
+    title: "a 400, 401 or 403 that is not the gateway's is tried again",
+    async run(stage) {
+      const { tap } = stage;
+      await stage.start();
+      await stage.loseSession();
+      const statuses = [403, 401, 400];
+      const resumeRefusals = [403];
+      const openRefusals = [...statuses];
+      tap.onHandshake = ({ isResume }) =>
+        (isResume ? resumeRefusals : openRefusals).shift();
+      for (const status of statuses) {
+        const isRefused = (one) => !one.isResume && one.status === status;
+        await stage.until(
+          `another attempt after a ${status} without x-ms-error-code`,
+          () => tap.sockets.slice(0, -1).some(isRefused),
+        );
+      }
+      await stage.until("a new session", () => stage.sessions.length > 1);
+    },
+  },
+  {
+    rule: "1.13",
     title: "a handshake that hangs is given up",
     async run(stage) {
       const { plain, tap } = stage;
