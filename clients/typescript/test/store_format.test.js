@@ -1,7 +1,7 @@
 /**
- * The format of a store. `fixtures/store-N` is the file store of a client that
- * was killed while it was offline. Never regenerate one: every later release
- * must read it.
+ * The format of a store. `fixtures/store-N` is a file store of version N, as a
+ * client leaves it that is killed while it is offline. Never regenerate one.
+ * Release 0.1.0 writes version 5, so every later release must read that.
  */
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -23,8 +23,8 @@ import {
   until,
 } from "./support/scene.js";
 
-/** What a client sends for `store-4`: its requests, and the job that it held. */
-const REQUESTS_OF_4 = [
+/** What a client sends for `store-5`: its requests, and the job that it held. */
+const REQUESTS_OF_5 = [
   '{"type":"sendToGroup","group":"orders","dataType":"json","data":{"order":7},"metadata":{"oncewire-message-id":"order-7"},"ackId":4}',
   '{"type":"sendToGroup","group":"files","dataType":"binary","data":"AQID","ackId":5}',
   '{"type":"sendToGroup","group":"places","dataType":"text","data":"here","ackId":6}',
@@ -77,6 +77,13 @@ async function startPeer(t) {
   return peer;
 }
 
+async function copyOfFixture(t, name) {
+  const directory = await temporaryDirectory(t);
+  const fixture = new URL(`fixtures/${name}`, import.meta.url);
+  await cp(fixture, directory, { recursive: true });
+  return directory;
+}
+
 async function entriesOf(store) {
   const entries = new Map(await store.open());
   await store.close();
@@ -90,11 +97,11 @@ test("a new store gets the version, and keeps it when its owner changes", async 
     const client = await connect(t, undefined, { store, getUrl: () => url });
     assert.equal(client.started.resumed, false);
     await client.suspend();
-    assert.equal((await entriesOf(store)).get("version"), "4");
+    assert.equal((await entriesOf(store)).get("version"), "5");
   }
 });
 
-for (const version of [undefined, "3", "5"]) {
+for (const version of [undefined, "3", "6"]) {
   test(`a store of version ${version} is refused, unlocked and left as it was`, async (t) => {
     const { getUrl, queries } = await startPeer(t);
     const directory = await temporaryDirectory(t);
@@ -126,14 +133,31 @@ for (const version of [undefined, "3", "5"]) {
   });
 }
 
-test("a store of version 4 is resumed", async (t) => {
+test("a store of version 4, which kept its gaps in another field, is refused unchanged", async (t) => {
+  const { getUrl, queries } = await startPeer(t);
+  const directory = await copyOfFixture(t, "store-4");
+  const readBytes = () => readFile(`${directory}/session.log`);
+  const bytes = await readBytes();
+
+  const client = clientOf(t, undefined, {
+    store: fileStore(directory),
+    getUrl,
+  });
+  await assert.rejects(client.start(), {
+    name: "StoreVersionError",
+    message: /format 4, and this client reads only 5/,
+  });
+  await client.close();
+  assert.deepEqual(await readBytes(), bytes);
+  assert.deepEqual(queries, []);
+});
+
+test("a store of version 5 is resumed", async (t) => {
   // The request with a time to live has expired by then, whatever today's date.
   const now = Date.now;
   const shift = Date.parse("2027-01-02") - now();
   t.mock.method(Date, "now", () => now() + shift);
-  const directory = await temporaryDirectory(t);
-  const fixture = new URL("fixtures/store-4", import.meta.url);
-  await cp(fixture, directory, { recursive: true });
+  const directory = await copyOfFixture(t, "store-5");
   const peer = await startPeer(t);
   const client = await connect(t, undefined, {
     store: fileStore(directory),
@@ -160,8 +184,11 @@ test("a store of version 4 is resumed", async (t) => {
   const requests = peer.frames.filter(({ type }) => type !== "sequenceAck");
   assert.deepEqual(
     requests,
-    REQUESTS_OF_4.map((text) => JSON.parse(text)),
+    REQUESTS_OF_5.map((text) => JSON.parse(text)),
   );
+
+  const gap = await until("the stored gap", () => client.events.gap[0]);
+  assert.deepEqual([gap.group, gap.error.code], ["alerts", "Forbidden"]);
 
   // A new session continues the group from the stored place.
   peer.frames.length = 0;

@@ -11,7 +11,7 @@ import type { Store } from "./store.js";
  * older client must not ignore, go on reading the versions of earlier releases,
  * and add a fixture to `test/fixtures`.
  */
-const VERSION = "4";
+const VERSION = "5";
 const VERSION_KEY = "version";
 
 /**
