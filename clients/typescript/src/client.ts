@@ -931,7 +931,7 @@ export class OncewireClient {
   }
 }
 
-/** A message has the same key in each subscription that gets it. */
+/** The key alone is not enough: each subscription that gets a message has it. */
 function defaultStreamId(job: Api.StreamOptions["job"]): string {
   return job ? `${job.subscription}.${job.key}` : randomId();
 }

@@ -28,7 +28,10 @@ const TIME = /\d{4}-\d\d-\d\dT[\d:.]+Z/g;
 
 export class Events {
   readonly #listeners = new Map<EventName, Set<(event: any) => void>>();
-  /** What was logged since the client last connected or renewed. */
+  /**
+   * The errors, and the names of unheard events, that were logged since the client
+   * last connected or renewed.
+   */
   readonly #logged = new Set<string>();
 
   /** Adds a listener, and returns the function that removes it. */

@@ -1,6 +1,6 @@
 /** The options, results and events of `OncewireClient`. */
-import type { Backlog, Message } from "./groups/inbox.js";
 import type { Gap } from "./groups/gaps.js";
+import type { Backlog, Message } from "./groups/inbox.js";
 import type { JoinResult } from "./groups/join.js";
 import type { UrlResult } from "./link/token_route.js";
 import type {
@@ -270,12 +270,12 @@ export interface ClientEvents {
   sessionLost: SessionLost;
   /**
    * Messages of a group may be missing. With `error`, the client is now out of
-   * the group. Without, the session is in it, and the group's next message has
-   * yet to come, so what you load now lacks nothing that you won't get.
+   * the group. Otherwise the session is in it, and the group's next message has
+   * yet to come, so you miss nothing if you reload your data now.
    *
-   * The gaps of `messages()` come only once it has been called, or at once in
-   * a consumer. After a restart, a gap may be
-   * repeated. Without a listener, a warning goes to the console.
+   * The gaps of `messages()` wait until it is called, unless the client has
+   * `acknowledge: "processed"`. After a restart, a gap may be repeated. Without
+   * a listener, a warning goes to the console.
    */
   gap: Gap;
   /**

@@ -51,11 +51,7 @@ export class Reporter {
 
   /** With `isShown`, a hook or a watch has shown the gap. */
   onGap(gap: Gap, isShown = false): void {
-    const group = JSON.stringify(gap.group);
-    const warning = gap.error
-      ? `the client is out of the group ${group} (${gap.error.message}). Handle that in client.on("gap", ...)`
-      : `messages of ${group}, and perhaps of other groups, may be missing. Reload your data in client.on("gap", ...). A history rule makes gaps rare`;
-    if (!isShown) this.#events.warnIfUnheard("gap", warning);
+    if (!isShown) this.#events.warnIfUnheard("gap", warningOf(gap));
     this.#events.emit("gap", gap);
   }
 
@@ -84,4 +80,12 @@ export class Reporter {
     if (this.#status === "connected") this.setStatus("reconnecting");
     this.#events.emit("disconnected", { code, reason });
   }
+}
+
+function warningOf({ group, error }: Gap): string {
+  const name = JSON.stringify(group);
+  if (error) {
+    return `the client is out of the group ${name} (${error.message}). Handle that in client.on("gap", ...)`;
+  }
+  return `messages of ${name}, and perhaps of other groups, may be missing. Reload your data in client.on("gap", ...). A history rule makes gaps rare`;
 }

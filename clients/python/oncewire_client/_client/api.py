@@ -315,7 +315,9 @@ class AsyncClient:
                 await self._flush_while_progressing()
 
     async def _flush_while_progressing(self) -> None:
-        """After a lost session, it takes several connections until a message is sent."""
+        """Flushes until progress stops. A fixed time would not do on a slow link, where
+        a lost session takes several connections until a message is sent.
+        """
         limit = time.monotonic() + CLOSE_FLUSH_WAITS * CLOSE_FLUSH_SECONDS
         seconds: float = CLOSE_FLUSH_SECONDS
         while True:

@@ -261,7 +261,7 @@ class Link:
             self._report(f"get_url has failed with {url}")
             return None
         await self._engine.call(lambda: self._session.check_owner(url))
-        # A device that is offline may get a URL for each of its attempts.
+        # Only the first URL is progress: an offline device may get one for each attempt.
         if not self._failures:
             self._session.note_progress()
         return url

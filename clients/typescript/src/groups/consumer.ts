@@ -15,7 +15,7 @@ export class Consumer {
   readonly #begun: StoredSet;
   /** True if the application has processed messages with another store. */
   #isStoreLost = false;
-  /** The groups that have reported that as a gap. */
+  /** The groups that have reported the lost store as a gap. */
   readonly #told: StoredSet;
 
   constructor(journal: Journal) {

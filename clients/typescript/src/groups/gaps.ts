@@ -25,7 +25,9 @@ export interface Gap {
 export interface DueGap {
   /** Why a reader has lost the group. */
   refusal?: ErrorDetail;
+  /** Set if `messages()` has the gap. Only such a gap is stored. */
   isOfMessages?: true;
+  /** Set if a handle has it, so it does not wait for a call of `messages()`. */
   isOfHandles?: true;
   /** True if a hook or a watch shows the gap itself. */
   isShown?: boolean;
@@ -57,6 +59,7 @@ export class Gaps {
     }
   }
 
+  /** Emits the event, and keeps it for `messages()` if that has not been called. */
   tell(group: string, gap: DueGap): void {
     const { refusal } = gap;
     if (gap.isOfMessages && !this.#isMessagesCalled) {

@@ -170,6 +170,7 @@ export class Groups {
     if (this.#memberships.get(name)?.hasHandles) throw mixedUseOf(name);
     const { consumer, requests } = this.#context;
     const frame = joinFrame(name, options);
+    // A consumer continues a joined group from its place instead.
     if (consumer && this.#memberships.get(name)?.isJoined) {
       frame.rewind = undefined;
     }
@@ -187,6 +188,7 @@ export class Groups {
     const membership = this.#memberships.get(name);
     if (membership?.hasHandles) throw mixedUseOf(name);
     membership?.onLeaveCalled();
+    // A later join starts afresh, and so ends no gap.
     this.#context.gaps.takeLoss(name);
     const request = this.#context.requests.submit({
       type: "leaveGroup",

@@ -40,7 +40,7 @@ export interface Context {
   readonly gaps: Gaps;
   /** The listener of `messages()`. */
   readonly messages: Listener;
-  /** Absent unless the client is one. */
+  /** Present only with `acknowledge: "processed"`. */
   readonly consumer?: Consumer;
   /** Where the session began. */
   sessionStart(): Position;
@@ -112,7 +112,7 @@ export class Membership {
   readonly #readers = new Readers();
   #rewinds: readonly Rewind[] = [];
   #metadata: Metadata | undefined;
-  /** It is told when all readers have continued, or before the next message. */
+  /** The gap to tell once all readers have continued, or before the next message. */
   #gap: DueGap | undefined;
   /** Not stored, because a handle may take over the previous client's join. */
   #lastCall: "join" | "leave" | undefined;
@@ -167,6 +167,7 @@ export class Membership {
     return this.#isForMessages || this.#isBarred;
   }
 
+  /** True if a consumer has lost its right to the group. See `ReaderState`. */
   get #isBarred(): boolean {
     return this.#readers.messages?.state === "barred";
   }
@@ -386,7 +387,7 @@ export class Membership {
   /** Tells a handle that it is in the group. It counts a short rewind itself. */
   #reportJoin(reader: Reader, ack: Response): void {
     const hasGap = reader.isGapDue || ack.complete === false;
-    if (hasGap && reader.kind === "handle") this.#dueGap(reader);
+    if (hasGap && reader.kind === "handle") this.#addToGap(reader);
     reader.reportGap();
     reader.listener.onJoined?.(ack);
   }
@@ -544,11 +545,14 @@ export class Membership {
     this.#store();
   }
 
-  /** With a `refusal`, the application is told that it has lost the group. */
+  /**
+   * Stops a consumer's reading, but keeps its place for `regain`. With a `refusal`,
+   * the application is told that it has lost the group.
+   */
   #bar(refusal?: ErrorDetail): void {
     const reader = this.#openMessages();
     if (refusal) {
-      this.#dueGap().refusal = refusal;
+      this.#addToGap().refusal = refusal;
       this.#isNamed = false;
     }
     this.#withdrawRejoins(reader);
@@ -585,7 +589,10 @@ export class Membership {
     this.#store();
   }
 
-  /** With `isNamed`, the new session is in the group from `start` on. */
+  /**
+   * Begins a new session, and must precede `continueMessages`. With `isNamed`, that
+   * session is in the group from `start` on.
+   */
   continueHandles(isNamed: boolean, start: Place | undefined): void {
     this.#isNamed = isNamed && !this.#readers.has("presence");
     for (const reader of this.#readers.handles) {
@@ -593,7 +600,7 @@ export class Membership {
     }
   }
 
-  /** Follows `continueHandles`. `wasNamed` is about the lost session. */
+  /** `wasNamed` says whether the lost session's token or handler named the group. */
   continueMessages(wasNamed: boolean, start: Place | undefined): void {
     this.#continueMessages(wasNamed, start);
     if (this.#isBarred) this.#forgetPlaceIfRolledBack(this.#openMessages());
@@ -701,17 +708,17 @@ export class Membership {
   #noteGap(reader?: Reader): void {
     reader?.noteGap();
     // A handle's gap ends with the handle, but this one must be stored.
-    if (!reader?.isHandle) this.#dueGap();
+    if (!reader?.isHandle) this.#addToGap();
   }
 
   /** Notes that a reader, or else `messages()`, has lost the group. */
   #noteLoss(refusal: ErrorDetail, reader?: Reader): void {
-    this.#dueGap(reader).refusal = refusal;
+    this.#addToGap(reader).refusal = refusal;
     if (!reader?.isHandle) this.#context.gaps.onLost(this.name);
   }
 
-  /** Returns the gap to tell, with a reader or else `messages()` added to it. */
-  #dueGap(reader?: Reader): DueGap {
+  /** Adds a reader, or else `messages()`, to the gap to tell, and returns that gap. */
+  #addToGap(reader?: Reader): DueGap {
     this.#gap ??= {};
     const gap = this.#gap;
     if (reader?.isHandle) gap.isOfHandles = true;
@@ -735,7 +742,7 @@ export class Membership {
     );
     for (const reader of readers) {
       // A presence gets a new list instead.
-      if (reader.isGapDue && reader.kind !== "presence") this.#dueGap(reader);
+      if (reader.isGapDue && reader.kind !== "presence") this.#addToGap(reader);
       reader.reportGap();
     }
     const gap = this.#gap;
@@ -790,8 +797,8 @@ export class Membership {
    * The client resumes the previous one's session. `messages()` must rejoin from
    * its stored place if that client stopped during a rejoin. It must also with
    * `hasOrphans`: that client had unprocessed messages of an earlier session,
-   * which this session won't bring again. So it is with those that it had when it
-   * was barred.
+   * which this session won't bring again. The same goes for the unprocessed
+   * messages that it had when it was barred.
    */
   onRestored(hasOrphans: boolean): void {
     const reader = this.#readers.messages;
@@ -859,6 +866,7 @@ export class Membership {
 
   // Readers and their requests
 
+  /** Returns the reader of `messages()`. A lost group comes back with a gap. */
   #openMessages(): Reader {
     if (this.#context.gaps.takeLoss(this.name)) this.#noteGap();
     return this.#readers.openMessages(this.#context.messages);

@@ -8,9 +8,9 @@ import {
   useSyncExternalStore,
 } from "react";
 
+import { checkOptions } from "../base/arguments.js";
 import { ignore } from "../base/async.js";
 import { HOOK } from "../base/hook.js";
-import { checkOptions } from "../base/arguments.js";
 import type { Group, Member, Metadata, StreamText } from "../index.js";
 import type { Entry } from "./entries.js";
 import type { FetchHistory } from "./history.js";

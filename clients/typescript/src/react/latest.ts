@@ -2,7 +2,7 @@
 import { useEffect, useMemo, useState } from "react";
 
 import { ignore } from "../base/async.js";
-import { HOOK } from "../base/hook.js";
+import { HOOK, hookListener } from "../base/hook.js";
 import {
   ClosedError,
   type Group,
@@ -84,7 +84,7 @@ class Follower {
     this.#client = client;
     this.#group = group;
     this.#onChange = onChange;
-    const onSessionLost = Object.assign(() => this.#leave(), { [HOOK]: true });
+    const onSessionLost = hookListener(() => this.#leave());
     this.#listeners = [
       client.on("sessionLost", onSessionLost),
       client.on("connected", () => this.#join()),
