@@ -20,7 +20,7 @@ const BYTES_IN_FLIGHT_MAX = 4 * 2 ** 20;
 const BACKOFF_MS_MIN = 250;
 /** Far more attempts than a client that backs off makes in `BACKOFF_MS_MIN`. */
 const ATTEMPTS_MAX = 10;
-/** Apart from the last, each needs an escape in JSON. */
+/** All but the last need escapes in JSON. The last has characters that other formats escape. */
 const AWKWARD_TEXTS = [
   'say "hi"',
   "C:\\work\\new\\u0041\\",
