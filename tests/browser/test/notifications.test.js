@@ -194,3 +194,24 @@ test("without history, a page catches up after a change during a load, and after
   link.restore();
   await expectUnread([page], ["three", "two"]);
 });
+
+test("a page that may not read its group goes on saying so after a load", async (t) => {
+  const browser = await launch(t);
+  const gateway = await Gateway.start(t);
+  const hub = new Hub("chat", gateway.connectionString);
+  const application = await Application.install(t);
+  await application.start(gateway);
+  await application.notify("ada", "one");
+  const page = await browser.page();
+  const alert = page.getByRole("alert");
+  const body = await hub.clientUrl({ user: "ada" });
+  await page.route("**/api/url?*", (route) => route.fulfill({ body }));
+  await page.route("**/api/inbox?*", async (route) => {
+    await alert.filter({ hasText: "Forbidden" }).waitFor();
+    await route.continue();
+  });
+
+  await page.goto(`${application.origin}/?user=ada`);
+  await expectUnread([page], ["one"]);
+  assert.match((await alert.allTextContents()).join(), /Forbidden/);
+});
