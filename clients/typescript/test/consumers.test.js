@@ -258,6 +258,48 @@ for (const how of WAYS) {
   });
 }
 
+test("a token's group keeps its place although a join is refused in a new session", async (t) => {
+  const consumer = await afterTwoOrders(t, { how: "the token" });
+  const { allowed, group, relay } = consumer;
+  relay.up = (frame) => frame.type !== "joinGroup" && frame;
+  const unanswered = assert.rejects(consumer.join());
+  await consumer.stop("expire");
+  await unanswered;
+  relay.mend();
+
+  consumer.allowed = [consumer.other];
+  await consumer.start();
+  await until("the loss", () => consumer.losses.includes(group));
+  await until("the refusal", () => consumer.client.outstanding === 0);
+  await consumer.send(3, 4);
+  await consumer.allow(allowed);
+  await consumer.send(5);
+  await consumer.assertOrders(numbers(5));
+  assert.deepEqual(consumer.gaps, []);
+});
+
+test("a consumer that is killed as soon as its join returns continues from there", async (t) => {
+  const consumer = await Consumer.create(t);
+  const { store } = consumer;
+  const afterKill = memoryStore();
+  const write = store.write;
+  let isKilled = false;
+  store.write = async (changes) => {
+    await sleep(50);
+    if (!isKilled) await afterKill.write(changes);
+    await write(changes);
+  };
+  await consumer.deploy();
+  isKilled = true;
+  await consumer.stop("expire");
+  await consumer.send(1);
+
+  consumer.store = afterKill;
+  await consumer.deploy();
+  await consumer.send(2);
+  await consumer.assertOrders([1, 2]);
+});
+
 describe("a consumer's rewind", CONCURRENT, () => {
   const REWIND = { rewind: 100 };
 

@@ -178,8 +178,12 @@ export class Groups {
     const membership = this.#membership(name);
     membership.joinMessages(request);
     const response = await request.result.promise;
-    // Only the rejoin tells whether a group that has come back has a gap.
-    if (consumer) await membership.awaitRejoins();
+    if (consumer) {
+      // Only the rejoin tells whether a group that has come back has a gap.
+      await membership.awaitRejoins();
+      // From here on the application relies on its place, also after a crash.
+      await this.#context.journal.flush();
+    }
     return membership.resultOfJoin(response);
   }
 

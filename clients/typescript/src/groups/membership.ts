@@ -612,7 +612,12 @@ export class Membership {
   #continueMessages(wasNamed: boolean, start: Place | undefined): void {
     const reader = this.#readers.messages;
     const { isJoined } = this;
-    const isWanted = this.#isForMessages || this.#readers.isJoiningMessages;
+    // Such a reader stays barred until a join is accepted. Otherwise it would lose
+    // its place with a join that is refused or given up.
+    const awaitsRight =
+      this.#isBarred || (wasNamed && this.#context.consumer !== undefined);
+    const isWanted =
+      this.#isForMessages || (this.#readers.isJoiningMessages && !awaitsRight);
     const wasInGroup =
       isJoined || wasNamed || this.#isBarred || reader?.place !== undefined;
     if (reader && isWanted && wasInGroup) {
