@@ -4,7 +4,7 @@
  */
 import type { Events } from "./events.js";
 import type { Gap } from "./groups/gaps.js";
-import type { SocketEnd } from "./link/connection.js";
+import { type SocketEnd, WOKEN } from "./link/connection.js";
 import type { ClientEvents, SessionLost, Status } from "./options.js";
 import { NO_ROUTE } from "./wire/responses.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./wire/socket.js";
@@ -65,6 +65,7 @@ export class Reporter {
 
   /** With a wrong address, the client would otherwise wait in silence. */
   warnOfFailure({ code, reason }: SocketEnd): void {
+    if (reason === WOKEN) return;
     const isFirst =
       this.#status === "connecting" && this.#lastReason === undefined;
     const hasLostRoute = reason === NO_ROUTE && this.#lastReason !== NO_ROUTE;

@@ -34,10 +34,13 @@ export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 export const URL_IS_LATE = "getUrl did not answer in time";
 const NOT_ACCEPTED = "the gateway did not accept the connection in time";
 const UNREACHABLE = "the gateway can't be reached";
-const WOKEN = "the page has woken or is online again";
+export const WOKEN = "the page has woken or is online again";
 
 const VISIBILITY = "visibilitychange";
-/** A page that wakes gets several events. Those within this time dial once. */
+/**
+ * Events of one type within this time dial once. The types count apart, because a
+ * page can be shown a moment before its network is back.
+ */
 const WAKE_MS = 1_000;
 
 /**
@@ -114,8 +117,8 @@ export class Connection {
   #isSwapDue = false;
   readonly #patience: Patience = { ticks: 0 };
   #failures = 0;
-  /** When a page's waking last began an attempt, by `performance.now`. */
-  #wokeAt = -Infinity;
+  /** The event that last began an attempt, and its time by `performance.now`. */
+  #lastWake = { type: "", at: -Infinity };
   #ticker: ReturnType<typeof setInterval> | undefined;
   #redialTimer: ReturnType<typeof setTimeout> | undefined;
   #isRunning = false;
@@ -138,7 +141,7 @@ export class Connection {
       () => this.#tick(),
       this.#timeoutMs / TICKS_PER_TIMEOUT,
     );
-    globalThis.addEventListener?.("online", this.#onWake);
+    globalThis.addEventListener?.("online", this.#onOnline);
     globalThis.document?.addEventListener?.(VISIBILITY, this.#onVisibility);
     this.#probe.start();
     void this.#dial();
@@ -152,7 +155,7 @@ export class Connection {
     this.#isRunning = false;
     clearInterval(this.#ticker);
     clearTimeout(this.#redialTimer);
-    globalThis.removeEventListener?.("online", this.#onWake);
+    globalThis.removeEventListener?.("online", this.#onOnline);
     globalThis.document?.removeEventListener?.(VISIBILITY, this.#onVisibility);
     this.#probe.stop();
     this.#closeAbandoned();
@@ -231,19 +234,23 @@ export class Connection {
     this.#owner.onSent(frame, isRepeat);
   }
 
+  readonly #onOnline = (): void => this.#wake("online");
+
   readonly #onVisibility = (): void => {
-    if (!globalThis.document.hidden) this.#onWake();
+    if (!globalThis.document.hidden) this.#wake(VISIBILITY);
   };
 
   /** Whatever began before a sleep or on another network may hang. */
-  readonly #onWake = (): void => {
+  #wake(type: string): void {
     const attempt = this.#attempt;
     if (attempt?.isConfirmed) return attempt.watchdog.suspect();
-    if (attempt && performance.now() - this.#wokeAt < WAKE_MS) return;
-    this.#wokeAt = performance.now();
+    const at = performance.now();
+    const last = this.#lastWake;
+    if (attempt && type === last.type && at - last.at < WAKE_MS) return;
+    this.#lastWake = { type, at };
     this.restart(WOKEN);
     if (this.#isRunning && !this.#attempt) void this.#dial();
-  };
+  }
 
   async #dial(isSwap = false): Promise<void> {
     clearTimeout(this.#redialTimer);
