@@ -423,7 +423,6 @@ describe("a consumer's rewind", CONCURRENT, () => {
       await consumer.start();
       const first = await consumer.join(REWIND, consumer.other);
       assert.equal(first.rewound, rewound);
-      // The store may have forgotten this group by now.
       const again = await consumer.join(REWIND);
       assert.deepEqual([again.rewound, again.complete], [0, false]);
     }

@@ -5,40 +5,38 @@
 import type { Journal, Stored } from "../stores/journal.js";
 
 const STORE_LOST_KEY = "storeLost";
+const BEGUN_KEY_PREFIX = "begun/";
 
-/** Beyond this many groups in a set, the oldest are forgotten. */
+/** The store remembers no further groups, and assumes the worst of them. */
 const GROUPS_MAX = 10_000;
 
 export class Consumer {
   readonly #journal: Journal;
-  /** The groups that it has joined, or had a message of. */
-  readonly #begun: StoredSet;
   /** True if the application has processed messages with another store. */
   #isStoreLost = false;
-  /** The groups that have reported the lost store as a gap. */
-  readonly #told: StoredSet;
+  /**
+   * The groups that it has begun to read. That takes a join or a message, but after
+   * a lost store it takes the group's gap.
+   */
+  readonly #begun = new Set<string>();
 
   constructor(journal: Journal) {
     this.#journal = journal;
-    this.#begun = new StoredSet(journal, "begun/");
-    this.#told = new StoredSet(journal, "told/");
   }
 
   restore(stored: Stored): void {
-    this.#begun.restore(stored);
     this.#isStoreLost = stored.get(STORE_LOST_KEY) === true;
-    this.#told.restore(stored);
+    for (const [group] of stored.list(BEGUN_KEY_PREFIX)) this.#begun.add(group);
   }
 
   /** False if a rewind could bring a message that has been processed. */
   mayRewind(group: string): boolean {
-    // A full set may have forgotten the group.
-    if (this.#isStoreLost || this.#begun.isFull) return false;
+    if (this.#isStoreLost || this.#begun.size >= GROUPS_MAX) return false;
     return !this.#begun.has(group);
   }
 
   onBegun(group: string): void {
-    this.#begun.add(group);
+    if (!this.#isStoreLost) this.#add(group);
   }
 
   /**
@@ -48,56 +46,22 @@ export class Consumer {
   onStoreLost(): void {
     this.#isStoreLost = true;
     this.#journal.set(STORE_LOST_KEY, true);
-    this.#told.clear();
+    for (const group of this.#begun) {
+      this.#journal.set(BEGUN_KEY_PREFIX + group, undefined);
+    }
+    this.#begun.clear();
   }
 
   /** After `onStoreLost`, returns true once for each group. */
   takeLostStoreGap(group: string): boolean {
-    if (!this.#isStoreLost || this.#told.has(group)) return false;
-    this.#told.add(group);
+    if (!this.#isStoreLost || this.#begun.has(group)) return false;
+    this.#add(group);
     return true;
   }
-}
 
-/** Names of groups, each under a key of its own. */
-class StoredSet {
-  readonly #journal: Journal;
-  readonly #prefix: string;
-  /** Oldest first. */
-  readonly #names = new Set<string>();
-
-  constructor(journal: Journal, prefix: string) {
-    this.#journal = journal;
-    this.#prefix = prefix;
-  }
-
-  restore(stored: Stored): void {
-    for (const [name] of stored.list(this.#prefix)) this.#names.add(name);
-  }
-
-  get isFull(): boolean {
-    return this.#names.size >= GROUPS_MAX;
-  }
-
-  has(name: string): boolean {
-    return this.#names.has(name);
-  }
-
-  add(name: string): void {
-    if (this.#names.has(name)) return;
-    this.#names.add(name);
-    this.#journal.set(this.#prefix + name, true);
-    if (this.#names.size <= GROUPS_MAX) return;
-    const [oldest] = this.#names;
-    this.#delete(oldest!);
-  }
-
-  clear(): void {
-    for (const name of this.#names) this.#delete(name);
-  }
-
-  #delete(name: string): void {
-    this.#names.delete(name);
-    this.#journal.set(this.#prefix + name, undefined);
+  #add(group: string): void {
+    if (this.#begun.has(group) || this.#begun.size >= GROUPS_MAX) return;
+    this.#begun.add(group);
+    this.#journal.set(BEGUN_KEY_PREFIX + group, true);
   }
 }
