@@ -20,6 +20,7 @@ import type {
 import type { Consumer } from "./consumer.js";
 import type { DueGap, Gaps } from "./gaps.js";
 import { groupOf, joinFrame, optionsOf } from "./join.js";
+import { PendingGap } from "./pending_gap.js";
 import {
   continuationOf,
   isBeyond,
@@ -76,21 +77,6 @@ export interface Context {
  */
 type JoinedFor = "nobody" | "messages" | "handles";
 
-/**
- * What `join` has to report of a restart. The client rejoins before the
- * application calls `join`, so the first call also reports the rejoin's gap.
- *
- * ```text
- * nothing ── restore ──▶ complete ── gap ──▶ incomplete
- *    ▲                      │                    │
- *    └─── join() returns ───┴────────────────────┘
- * ```
- *
- * A lost store, or a consumer's rewind that does not count, leads to `incomplete`
- * from any state.
- */
-type RestartReport = "nothing" | "complete" | "incomplete";
-
 /** Handles are left out, because they end with their client. */
 export interface StoredMembership {
   joinedFor: JoinedFor;
@@ -112,11 +98,9 @@ export class Membership {
   readonly #readers = new Readers();
   #rewinds: readonly Rewind[] = [];
   #metadata: Metadata | undefined;
-  /** The gap to tell once all readers have continued, or before the next message. */
-  #gap: DueGap | undefined;
+  readonly #gap = new PendingGap();
   /** Not stored, because a handle may take over the previous client's join. */
   #lastCall: "join" | "leave" | undefined;
-  #restartReport: RestartReport = "nothing";
   /**
    * The session's last message before a consumer lost the group. The gateway
    * won't send the group's messages up to there again, even if unacknowledged.
@@ -209,11 +193,9 @@ export class Membership {
     await Promise.allSettled(rejoins.map(({ result }) => result.promise));
   }
 
-  /** Returns the result of a `join`. See `RestartReport`. */
+  /** See `PendingGap.resultOfJoin`. */
   resultOfJoin(response: Response): Response {
-    const hasGap = this.#restartReport === "incomplete";
-    this.#restartReport = "nothing";
-    return hasGap ? { ...response, complete: false } : response;
+    return this.#gap.resultOfJoin(response);
   }
 
   /** Adds a handle, which waits until `joinHandle` is called. */
@@ -270,7 +252,7 @@ export class Membership {
     if ((state === "outside" || state === "barred") && !isForHandles) {
       const reader = this.#openMessages();
       reader.state = "reading";
-      if (state === "barred") this.#noteGap(reader);
+      if (state === "barred") this.#gap.note(reader);
       this.#noteGapIfStoreLost();
       this.#store();
     }
@@ -281,7 +263,7 @@ export class Membership {
       reader.accept(arrival, rewind),
     );
     // The message shows that the session is in the group, also before an ack.
-    const hasGap = this.#gap || readers.some(({ isGapDue }) => isGapDue);
+    const hasGap = this.#gap.isDue || readers.some(({ isGapDue }) => isGapDue);
     if (hasGap && readers.length > 0) this.#tellGap(readers);
     for (const reader of readers) reader.give(arrival);
     if (this.#readers.messages) this.#storePlace();
@@ -350,7 +332,7 @@ export class Membership {
     this.#joinedFor = "messages";
     consumer?.onBegun(this.name);
     this.#noteGapIfStoreLost();
-    if (response.complete === false) this.#noteGap();
+    if (response.complete === false) this.#gap.note();
     this.regain();
   }
 
@@ -367,29 +349,21 @@ export class Membership {
     ack.rewound = 0;
     if (!this.#isBarred) this.#onAccepted(join, ack, reader);
     // Unless it continues a joined group, the rewind may have had new messages.
-    if (!this.isJoined) this.#noteGapOfJoin();
+    if (!this.isJoined) this.#gap.noteForJoin();
   }
 
   #onHandleJoinOutcome(join: Request, ack: Response, reader: Reader): void {
     const { error, position } = ack;
     if (!error) {
       this.#onAccepted(join, ack, reader);
-      this.#reportJoin(reader, ack);
+      this.#gap.reportJoin(reader, ack);
     } else if (error.name === "Forbidden" && this.needsNoRight(join, reader)) {
       if (reader.state === "joining") reader.start();
-      if (reader.place) this.#reportJoin(reader, {});
+      if (reader.place) this.#gap.reportJoin(reader, {});
       else this.#submitRejoin(reader);
     } else {
       this.#end(reader, failureOf(error, position));
     }
-  }
-
-  /** Tells a handle that it is in the group. It counts a short rewind itself. */
-  #reportJoin(reader: Reader, ack: Response): void {
-    const hasGap = reader.isGapDue || ack.complete === false;
-    if (hasGap && reader.kind === "handle") this.#addToGap(reader);
-    reader.reportGap();
-    reader.listener.onJoined?.(ack);
   }
 
   #onRejoinOutcome(join: Request, ack: Response, reader: Reader): void {
@@ -404,7 +378,7 @@ export class Membership {
     if (ack.error) return this.#onRejoinRefused(join, ack.error, reader);
 
     if (reader.state === "continuing") {
-      if (!ack.complete) this.#noteGap(reader);
+      if (!ack.complete) this.#gap.note(reader);
       reader.continueAtJoin(ack);
       this.#noteRewind(ack, reader);
     } else {
@@ -447,7 +421,7 @@ export class Membership {
   #onRewindDropped(ack: Response, reader: Reader): void {
     // `join` has yet to return this ack to the application.
     ack.complete = false;
-    this.#noteGap(reader);
+    this.#gap.note(reader);
   }
 
   /**
@@ -526,7 +500,7 @@ export class Membership {
       if (this.#readers.isNew(reader)) {
         reader.onEarlyInterruption();
       } else if (this.#readers.joinsOf(reader).length > 0) {
-        if (reader.state === "reading") this.#noteGap(reader);
+        if (reader.state === "reading") this.#gap.note(reader);
       } else if (reader.state !== "outside") {
         const isWanted = this.#isForMessages && !this.#isLeaving;
         if (reader.isHandle || isWanted) this.#noteLoss(refusal, reader);
@@ -552,7 +526,7 @@ export class Membership {
   #bar(refusal?: ErrorDetail): void {
     const reader = this.#openMessages();
     if (refusal) {
-      this.#addToGap().refusal = refusal;
+      this.#gap.noteLoss(refusal);
       this.#isNamed = false;
     }
     this.#withdrawRejoins(reader);
@@ -576,7 +550,7 @@ export class Membership {
 
   /** `messages()` has missed something that no rejoin brings back. */
   onMessagesMissed(): void {
-    if (this.#isForMessages || this.#isBarred) this.#noteGap();
+    if (this.#isForMessages || this.#isBarred) this.#gap.note();
   }
 
   onSessionLost(): void {
@@ -669,7 +643,7 @@ export class Membership {
 
   #rejoin(reader: Reader): void {
     reader.state = reader.place ? "continuing" : "reading";
-    if (!reader.place) this.#noteGap(reader);
+    if (!reader.place) this.#gap.note(reader);
     this.#submitRejoin(reader);
   }
 
@@ -698,38 +672,15 @@ export class Membership {
 
   #noteGapIfStoreLost(): void {
     const { consumer } = this.#context;
-    if (consumer?.takeLostStoreGap(this.name)) this.#noteGapOfJoin();
-  }
-
-  /** Notes a gap that `join` reports too. */
-  #noteGapOfJoin(): void {
-    this.#restartReport = "incomplete";
-    this.#noteGap();
+    if (consumer?.takeLostStoreGap(this.name)) this.#gap.noteForJoin();
   }
 
   // Gaps
 
-  /** Notes a gap of a reader, or else of `messages()`. */
-  #noteGap(reader?: Reader): void {
-    reader?.noteGap();
-    // A handle's gap ends with the handle, but this one must be stored.
-    if (!reader?.isHandle) this.#addToGap();
-  }
-
   /** Notes that a reader, or else `messages()`, has lost the group. */
   #noteLoss(refusal: ErrorDetail, reader?: Reader): void {
-    this.#addToGap(reader).refusal = refusal;
+    this.#gap.noteLoss(refusal, reader);
     if (!reader?.isHandle) this.#context.gaps.onLost(this.name);
-  }
-
-  /** Adds a reader, or else `messages()`, to the gap to tell, and returns that gap. */
-  #addToGap(reader?: Reader): DueGap {
-    this.#gap ??= {};
-    const gap = this.#gap;
-    if (reader?.isHandle) gap.isOfHandles = true;
-    else gap.isOfMessages = true;
-    if (reader?.listener.showsGaps) gap.isShown = true;
-    return gap;
   }
 
   /** Tells of a gap, unless a rejoin has yet to end it. */
@@ -745,22 +696,8 @@ export class Membership {
     const readers = this.#readers.all.filter(
       (reader) => !this.#readers.isNew(reader) || receivers.includes(reader),
     );
-    for (const reader of readers) {
-      // A presence gets a new list instead.
-      if (reader.isGapDue && reader.kind !== "presence") this.#addToGap(reader);
-      reader.reportGap();
-    }
-    const gap = this.#gap;
-    // Without an error, the event says that the session is in the group.
-    if (!gap || (this.#isBarred && !gap.refusal)) return;
-    this.#gap = undefined;
-    // Another reader has kept the client in the group.
-    if (readers.some(({ state }) => state === "reading")) delete gap.refusal;
-    if (readers.some(({ listener }) => listener.showsGaps)) gap.isShown = true;
-    const isMissed = gap.isOfMessages && !this.#isBarred;
-    if (isMissed && this.#restartReport === "complete") {
-      this.#restartReport = "incomplete";
-    }
+    const gap = this.#gap.end(readers);
+    if (!gap) return;
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
     this.#store();
@@ -779,10 +716,9 @@ export class Membership {
     this.#joinedFor = record.joinedFor;
     this.#isNamed = record.isNamed;
     this.#metadata = record.metadata;
-    this.#gap = record.gap;
+    this.#gap.restore(record.gap);
     this.#rewinds = record.rewinds;
     this.#barredAfter = record.barredAfter;
-    this.#restartReport = "complete";
     if (!record.messages) return;
     Object.assign(this.#openMessages(), record.messages, { place });
   }
@@ -811,7 +747,7 @@ export class Membership {
     const isContinuing = reader.state === "continuing";
     const wasBarred = this.#context.storedId() < (this.#barredAfter ?? 0);
     const isInterrupted =
-      hasOrphans || wasBarred || isContinuing || this.#gap !== undefined;
+      hasOrphans || wasBarred || isContinuing || this.#gap.isDue;
     const isWanted = this.#isForMessages || isContinuing;
     if (!isInterrupted || !isWanted) return;
     this.#rejoin(reader);
@@ -823,7 +759,7 @@ export class Membership {
     this.#closeMessages();
     this.#releaseHandles();
     this.#metadata = undefined;
-    this.#gap = undefined;
+    this.#gap.clear();
     this.#store();
   }
 
@@ -840,13 +776,13 @@ export class Membership {
   #store(): void {
     this.#storePlace();
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
-    if (!this.#isAskedFor && this.#readers.all.length === 0 && !this.#gap) {
+    const isUsed = this.#isAskedFor || this.#readers.all.length > 0;
+    if (!isUsed && !this.#gap.isDue) {
       this.#context.onUnused(this.name);
       this.#context.journal.set(key, undefined);
       return;
     }
     const reader = this.#readers.messages;
-    const { isOfMessages, refusal } = this.#gap ?? {};
     const record: StoredMembership = {
       joinedFor: this.#joinedFor,
       isNamed: this.#isNamed,
@@ -855,7 +791,7 @@ export class Membership {
         skipThrough: reader.skipThrough,
       },
       metadata: this.#metadata,
-      gap: isOfMessages && { isOfMessages, refusal },
+      gap: this.#gap.stored,
       rewinds: this.#rewinds,
       barredAfter: this.#barredAfter,
     };
@@ -873,7 +809,7 @@ export class Membership {
 
   /** Returns the reader of `messages()`. A lost group comes back with a gap. */
   #openMessages(): Reader {
-    if (this.#context.gaps.takeLoss(this.name)) this.#noteGap();
+    if (this.#context.gaps.takeLoss(this.name)) this.#gap.note();
     return this.#readers.openMessages(this.#context.messages);
   }
 
