@@ -145,17 +145,6 @@ export class Membership {
     return this.#joinedFor === "messages";
   }
 
-  /** True if `messages()` keeps its place while the session has no right. */
-  get #keepsPlace(): boolean {
-    if (!this.#context.consumer || this.#isLeaving) return false;
-    return this.#isForMessages || this.#isBarred;
-  }
-
-  /** True if a consumer has lost its right to the group. See `ReaderState`. */
-  get #isBarred(): boolean {
-    return this.#readers.messages?.state === "barred";
-  }
-
   get #isJoining(): boolean {
     return this.#readers.joins.size > 0;
   }
@@ -336,22 +325,6 @@ export class Membership {
     this.regain();
   }
 
-  /** A consumer gets a rewind only if it has not begun to read the group. */
-  #onConsumerRewind(join: Request, ack: Response, mayRewind: boolean): void {
-    const reader = this.#openMessages();
-    if (mayRewind && reader.state === "reading") {
-      this.#noteRewind(ack, reader);
-      const { rewind } = optionsOf(join);
-      return reader.startAtRewind(parsePosition(ack.position!), rewind!);
-    }
-    this.#noteRewind(ack);
-    // `join` has yet to return this ack to the application.
-    ack.rewound = 0;
-    if (!this.#isBarred) this.#onAccepted(join, ack, reader);
-    // Unless it continues a joined group, the rewind may have had new messages.
-    if (!this.isJoined) this.#gap.noteForJoin();
-  }
-
   #onHandleJoinOutcome(join: Request, ack: Response, reader: Reader): void {
     const { error, position } = ack;
     if (!error) {
@@ -512,29 +485,6 @@ export class Membership {
     this.#store();
   }
 
-  /** Continues a barred reader, because the session may have its right again. */
-  regain(): void {
-    if (!this.#isBarred || !this.#isForMessages) return;
-    this.#rejoin(this.#openMessages());
-    this.#store();
-  }
-
-  /**
-   * Stops a consumer's reading, but keeps its place for `regain`. With a `refusal`,
-   * the application is told that it has lost the group.
-   */
-  #bar(refusal?: ErrorDetail): void {
-    const reader = this.#openMessages();
-    if (refusal) {
-      this.#gap.noteLoss(refusal);
-      this.#isNamed = false;
-    }
-    this.#withdrawRejoins(reader);
-    reader.state = "barred";
-    this.#barredAfter = this.#context.receivedId();
-    this.#store();
-  }
-
   // From one session to the next
 
   /** The joins that are under way have failed, because they are another user's. */
@@ -668,6 +618,58 @@ export class Membership {
       scope: "process",
     });
     this.#readers.joins.set(request, reader);
+  }
+
+  // What only a consumer does
+
+  /** True if `messages()` keeps its place while the session has no right. */
+  get #keepsPlace(): boolean {
+    if (!this.#context.consumer || this.#isLeaving) return false;
+    return this.#isForMessages || this.#isBarred;
+  }
+
+  /** True if a consumer has lost its right to the group. See `ReaderState`. */
+  get #isBarred(): boolean {
+    return this.#readers.messages?.state === "barred";
+  }
+
+  /** Continues a barred reader, because the session may have its right again. */
+  regain(): void {
+    if (!this.#isBarred || !this.#isForMessages) return;
+    this.#rejoin(this.#openMessages());
+    this.#store();
+  }
+
+  /**
+   * Stops a consumer's reading, but keeps its place for `regain`. With a `refusal`,
+   * the application is told that it has lost the group.
+   */
+  #bar(refusal?: ErrorDetail): void {
+    const reader = this.#openMessages();
+    if (refusal) {
+      this.#gap.noteLoss(refusal);
+      this.#isNamed = false;
+    }
+    this.#withdrawRejoins(reader);
+    reader.state = "barred";
+    this.#barredAfter = this.#context.receivedId();
+    this.#store();
+  }
+
+  /** A consumer gets a rewind only if it has not begun to read the group. */
+  #onConsumerRewind(join: Request, ack: Response, mayRewind: boolean): void {
+    const reader = this.#openMessages();
+    if (mayRewind && reader.state === "reading") {
+      this.#noteRewind(ack, reader);
+      const { rewind } = optionsOf(join);
+      return reader.startAtRewind(parsePosition(ack.position!), rewind!);
+    }
+    this.#noteRewind(ack);
+    // `join` has yet to return this ack to the application.
+    ack.rewound = 0;
+    if (!this.#isBarred) this.#onAccepted(join, ack, reader);
+    // Unless it continues a joined group, the rewind may have had new messages.
+    if (!this.isJoined) this.#gap.noteForJoin();
   }
 
   #noteGapIfStoreLost(): void {
