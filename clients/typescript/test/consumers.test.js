@@ -48,6 +48,8 @@ class Consumer {
   gaps = [];
   /** While this is set, it takes no further message. */
   isStuck = false;
+  /** It is appended to the client URL. */
+  query = "";
 
   static async create(t, { how = "a role", prefix = "kept" } = {}) {
     const consumer = new Consumer();
@@ -65,8 +67,11 @@ class Consumer {
     const { user, relay } = this;
     const claims = () => ACCESS[this.how](this.allowed);
     const client = clientOf(this.t, undefined, {
-      getUrl: () =>
-        hub.clientUrl({ user, endpoint: relay.endpoint, ...claims() }),
+      getUrl: async () => {
+        const { endpoint } = relay;
+        const url = await hub.clientUrl({ user, endpoint, ...claims() });
+        return url + this.query;
+      },
       store: this.store,
       acknowledge: "processed",
       watermark: () => this.watermark,
@@ -426,6 +431,20 @@ describe("a consumer's rewind", CONCURRENT, () => {
       const again = await consumer.join(REWIND);
       assert.deepEqual([again.rewound, again.complete], [0, false]);
     }
+  });
+
+  test("in its URL counts only for the first store", async (t) => {
+    const consumer = await Consumer.create(t, { how: "the token" });
+    consumer.query = "&oncewire_rewind=100";
+    await consumer.send(1, 2);
+    await consumer.start();
+    await consumer.assertOrders([1, 2]);
+    await consumer.stop("close");
+    consumer.store = memoryStore();
+    await consumer.start();
+    await consumer.send(3);
+    await consumer.assertOrders(numbers(3));
+    assert.ok(consumer.gaps.includes(consumer.group));
   });
 
   test("repeats nothing that was processed with a lost store", async (t) => {

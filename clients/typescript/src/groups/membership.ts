@@ -548,8 +548,10 @@ export class Membership {
       this.#rejoinInNewSession(reader);
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
-      opened.start(start);
-      if (!start) this.#submitRejoin(opened);
+      // At the session's start, it drops the rewind that the URL has asked for.
+      const mayRewind = this.#context.consumer?.mayRewind(this.name) ?? true;
+      opened.start(mayRewind ? start : this.#context.sessionStart());
+      if (!opened.place) this.#submitRejoin(opened);
     } else if (this.#isBarred) {
       // It waits for a token or a join that brings the group back.
     } else if (wasNamed) {
