@@ -34,7 +34,7 @@ export async function refusal(url, offer = [JSON_SUBPROTOCOL], options = {}) {
 export class JsonClient {
   /** Connects to a client URL; it is closed after test `t`. `options` go to the WebSocket library. */
   static async connect(t, url, offer = [RELIABLE_SUBPROTOCOL], options = {}) {
-    const client = new JsonClient();
+    const client = new this();
     Object.assign(client, { url, offer, frames: [], pongs: 0 });
     t.after(() => client.socket.terminate());
     await client.#open(url, options);
@@ -51,6 +51,11 @@ export class JsonClient {
   /** Sends frames in one go. */
   send(...frames) {
     for (const frame of frames) this.socket.send(JSON.stringify(frame));
+  }
+
+  /** Parses a frame. A subclass can read another encoding. */
+  decode(bytes) {
+    return JSON.parse(bytes);
   }
 
   /** The frames of a type. */
@@ -136,7 +141,7 @@ export class JsonClient {
     this.socket = socket;
     this.closedWith = undefined;
     socket.on("pong", () => this.pongs++);
-    socket.on("message", (data) => this.frames.push(JSON.parse(data)));
+    socket.on("message", (data) => this.frames.push(this.decode(data)));
     socket.on("close", (code) => (this.closedWith = code));
     const opened = new Promise((resolve, reject) =>
       socket.once("open", resolve).once("error", reject),

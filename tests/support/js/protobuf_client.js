@@ -11,8 +11,8 @@ import { until, within } from "./waiting.js";
 const schema = (
   await protobuf.load(repositoryFile("protocol/proto/webpubsub.proto"))
 ).lookup("azure.webpubsub");
-const Upstream = schema.lookupType("UpstreamMessage");
-const Downstream = schema.lookupType("DownstreamMessage");
+export const Upstream = schema.lookupType("UpstreamMessage");
+export const Downstream = schema.lookupType("DownstreamMessage");
 const Any = schema.lookupType("Any");
 
 /** A serialised `google.protobuf.Any`. */
