@@ -55,6 +55,22 @@ jobs:
           name: test-logs-slow-steps
           path: target/test-logs/*.log
 
+  # The sample of the .NET guide, with Azure's packages from NuGet. This job has never been run.
+  dotnet:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 20
+      - uses: actions/setup-dotnet@v5
+        with:
+          dotnet-version: "10.0.x"
+      - run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
+      - run: cargo build --locked --bin oncewire
+      - run: node --test --test-reporter=spec --test-force-exit tests/docs/dotnet/sample.test.js
+
   clippy-and-rustdoc:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

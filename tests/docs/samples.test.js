@@ -1145,12 +1145,13 @@ test("the guide to the outbox shows the command and the code of its example", as
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
-  // backups.test.js, hubs.test.js, generated/, tests/packages and tests/browser check the same for their pages.
+  // backups.test.js, hubs.test.js, dotnet/, generated/, tests/packages and tests/browser check the same for their pages.
   const elsewhere = [
     page("docs/clients/oncewire-python.md"),
     page("docs/clients/oncewire-python-devices.md"),
     page("docs/tutorials/job-queue.md"),
     page("docs/tutorials/devices.md"),
+    page("docs/clients/azure-dotnet.md"),
     page("docs/clients/azure-go.md"),
     page("docs/clients/azure-java.md"),
     page("docs/tutorials/testing.md"),
