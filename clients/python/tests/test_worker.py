@@ -563,6 +563,7 @@ def test_a_blocked_event_loop_is_named_and_costs_only_the_jobs_that_have_begun(
     (tmp_path / "go").touch()
     worker.printed("because the event loop was blocked")
     assert count_reaches(admin, "completed", 1)["dead"] == 1
+    worker.printed("next 1: started")
     assert worker.lines.count("next 1: started") == 1
 
 
