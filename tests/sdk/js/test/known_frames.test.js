@@ -95,7 +95,10 @@ class Session extends JsonClient {
       const shown = JSON.stringify(frame);
       assert.ok(this.#known.has(name), `unknown: ${shown}`);
       if (name === "message")
-        assert.ok(frame.dataType && (frame.data ?? null) !== null, `no data: ${shown}`);
+        assert.ok(
+          frame.dataType && (frame.data ?? null) !== null,
+          `no data: ${shown}`,
+        );
     }
   }
 }
