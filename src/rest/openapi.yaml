@@ -52,7 +52,7 @@ paths:
             Only the admin listener names the hubs and subscriptions concerned.
         "503": { $ref: "#/components/responses/Unhealthy" }
 
-  /api/hubs/{hub}:
+  /api/hubs/{hub}/:empty:
     parameters:
       - $ref: "#/components/parameters/hub"
       - $ref: "#/components/parameters/apiVersion"
@@ -60,12 +60,12 @@ paths:
       - $ref: "#/components/parameters/repeatabilityId"
       - $ref: "#/components/parameters/firstSent"
       - $ref: "#/components/parameters/repeatabilityClient"
-    delete:
+    post:
       operationId: emptyHub
       summary: End a hub's sessions and streams, and delete its subscriptions and messages
       description: >
         Rules, revocations, producers, request ids and the delivery audit stay. A hub that does not exist gets 204, and is not
-        created. A damaged one gets 503. The path has no trailing slash.
+        created. A damaged one gets 503.
       x-right: hub/delete
       responses:
         "204": { $ref: "#/components/responses/Done" }

@@ -86,8 +86,7 @@ impl OperationKind {
 #[derive(Debug)]
 pub(super) struct Operation {
     method: Method,
-    /// The path after `/api/hubs/{hub}/`. A placeholder in braces matches any non-empty segment. The empty pattern
-    /// stands for the hub itself.
+    /// The path after `/api/hubs/{hub}/`. A placeholder in braces matches any non-empty segment.
     pattern: &'static str,
     pub(super) kind: OperationKind,
     /// The right (a permission of REST callers) that the caller's token must grant.
@@ -140,6 +139,9 @@ macro_rules! operations {
 }
 
 /// All operations under `/api/hubs/{hub}/`. The columns are the fields of [`Operation`], in order.
+///
+/// An HTTP library or a proxy may resolve an id of `.` or `..`, and so shorten a path. The result must not be another
+/// operation that deletes data. So give such an operation a verb, like `:empty`, and never end a `POST` with a placeholder.
 const OPERATIONS: &[Operation] = &operations! {
     POST   ":send"                                             Send                 HubSend             ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
     POST   "groups/{group}/:send"                              Send                 GroupSend           ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
@@ -175,7 +177,7 @@ const OPERATIONS: &[Operation] = &operations! {
     POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite       OK         [];
     DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];
-    DELETE ""                                                  EmptyHub             HubDelete           NO_CONTENT [];
+    POST   ":empty"                                            EmptyHub             HubDelete           NO_CONTENT [];
     PUT    "subscriptions/{subscription}"                      PutSubscription      SubscriptionWrite   OK         [];
     PATCH  "subscriptions/{subscription}"                      PatchSubscription    SubscriptionWrite   OK         [];
     GET    "subscriptions/{subscription}"                      GetSubscription      SubscriptionRead    OK         [];
@@ -226,9 +228,8 @@ pub(super) struct Call {
 /// 405 if only operations with other methods do.
 pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>, RestError> {
     let mut segments: Vec<&str> = path.split('/').skip(1).collect();
-    // A trailing slash is ignored, except right after the hub. A URL parser turns `{hub}/connections/..` into `{hub}/`, and a
-    // request to close the connection `..` must not empty the hub.
-    if segments.last() == Some(&"") && segments.len() > PREFIX_SEGMENTS + 1 {
+    // A trailing slash is ignored.
+    if segments.last() == Some(&"") {
         segments.pop();
     }
     let [api, hubs, hub, operation_path @ ..] = &*segments else {
@@ -266,7 +267,7 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
 /// Returns true if the segments in `path` match `pattern`, in which a placeholder matches any segment.
 fn matches_pattern(pattern: &str, path: &[&str]) -> bool {
     let mut path = path.iter();
-    for expected in pattern.split_terminator('/') {
+    for expected in pattern.split('/') {
         let Some(segment) = path.next() else {
             return false;
         };
@@ -495,7 +496,6 @@ mod tests {
                 .replace("{permission}", "sendToGroup")
                 .replace(['{', '}'], "");
             let path = format!("/api/hubs/chat/{path}");
-            let path = path.trim_end_matches('/').to_owned();
             assert_eq!(parse(method.clone(), &path).unwrap().kind, *kind, "{path}");
             assert_eq!(
                 parse(Method::TRACE, &path).unwrap_err(),
@@ -517,7 +517,7 @@ mod tests {
         for (path, status) in [
             ("/api/hubs/chat/connections//:send", 404),
             ("/api/hubs//:send", 404),
-            ("/api/hubs/chat", 405),
+            ("/api/hubs/chat", 404),
             ("/api/hubs/chat/", 404),
             ("/api/other", 404),
             ("/api/hubs/9chat/:send", 400),

@@ -375,8 +375,8 @@ async fn an_emptied_hub_is_erased_at_once(store: Store) {
     let connector = Connector::new(site.gateways[0].address);
     let _first = connector.session(JSON, &Token::user("GONE-first")).await;
     let _socket = store_everything(&site).await;
-    let target = format!("/api/hubs/{HUB}");
-    let response = signed_at(site.address(), "DELETE", &target).send().await;
+    let target = format!("/api/hubs/{HUB}/:empty");
+    let response = signed_at(site.address(), "POST", &target).send().await;
     assert_eq!(response.status, 204);
     site.send("nobody", "LATER-retained").await;
 

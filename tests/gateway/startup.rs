@@ -169,7 +169,7 @@ async fn a_damaged_hub_stops_neither_the_start_nor_the_traffic_of_the_others() {
         .token(&Token::user("n"))
         .offer(RELIABLE);
     assert_eq!(newcomer.status().await, 503);
-    let empty = signed_at(gateway.address(), "DELETE", "/api/hubs/damaged");
+    let empty = signed_at(gateway.address(), "POST", "/api/hubs/damaged/:empty");
     assert_eq!(empty.send().await.status, 503);
     gateway.reliable("a").await.request_ok(join("g", 1)).await;
     let metrics = HttpRequest::new(gateway.address(), "GET", "/metrics")

@@ -182,11 +182,13 @@ def test_an_emptied_hub_has_no_messages_ids_or_subscriptions(hub):
     assert hub.publish("room.1", "new", message_id="m")
 
 
-@pytest.mark.parametrize("path", ["connections/..", "users/..?a=b", ".", "../chat"])
-def test_a_path_that_leads_up_to_the_hub_does_not_empty_it(hub, path):
+@pytest.mark.parametrize(
+    "path", ["users/../:empty", "users/..?a=b", "./:empty", "../chat/:empty"]
+)
+def test_a_path_with_a_dot_segment_is_refused(hub, path):
     hub.publish("room.1", "kept")
     with pytest.raises(ValueError, match="dot segment"):
-        hub.request("DELETE", path)
+        hub.request("POST", path)
     assert len(hub.history("room.1")["value"]) == 1
 
 

@@ -21,12 +21,12 @@ test("an emptied hub has no messages, ids or subscriptions", async (t) => {
   assert.equal(published.duplicate, false);
 });
 
-test("a path that leads up to the hub does not empty it", async (t) => {
+test("a path with a dot segment is refused", async (t) => {
   const { hub } = await setUp(t, { toml: CONFIG });
   await hub.publish("room", { text: "kept" });
   const paths = ["../chat", "users/%2E%2e/../chat", "..\\chat"];
   for (const path of paths) {
-    await assert.rejects(hub.request("DELETE", path), /dot segment/);
+    await assert.rejects(hub.request("POST", `${path}/:empty`), /dot segment/);
   }
   assert.equal((await hub.history("room")).value.length, 1);
 });

@@ -1,9 +1,7 @@
-//! `DELETE /api/hubs/{hub}`, through gateway processes on each store.
+//! `POST /api/hubs/{hub}/:empty`, through gateway processes on each store.
 
 use std::cell::Cell;
 use std::time::{Duration, SystemTime};
-
-use futures_util::future::join_all;
 
 use super::*;
 use crate::gateway::diagnostics::LoggedGateway;
@@ -14,7 +12,7 @@ const SETTINGS: &str = "log_retention_seconds = 3600\nhistory = [{ groups = 'g' 
 const OTHER_HUB: &str = "other";
 
 fn empty_request(address: SocketAddr, hub: &str) -> HttpRequest {
-    signed_at(address, "DELETE", &format!("/api/hubs/{hub}"))
+    signed_at(address, "POST", &format!("/api/hubs/{hub}/:empty"))
 }
 
 fn repeatable(request: HttpRequest, id: &str) -> HttpRequest {
@@ -362,13 +360,11 @@ async fn kill_during_the_call(store: Store) {
 }
 
 #[tokio::test]
-async fn only_the_hubs_own_path_empties_it_and_the_call_is_counted_and_logged() {
+async fn the_call_is_counted_and_logged() {
     let gateway = LoggedGateway::start(SETTINGS).await;
     let address = gateway.address();
-    // A URL parser makes the first of these of `connections/..`.
-    let refused = ["chat/", "chat?force=true"].map(|hub| empty_request(address, hub));
-    let responses = join_all(refused.iter().map(HttpRequest::send)).await;
-    assert_eq!([responses[0].status, responses[1].status], [404, 400]);
+    let with_parameter = request_at(address, "POST", ":empty?force=true");
+    assert_eq!(with_parameter.send().await.status, 400);
 
     assert_eq!(outcome(&empty_request(address, HUB)).await, "204");
     let line = r#"oncewire_rest_requests_total{operation="empty_hub",status="204"} 1"#;
@@ -376,6 +372,6 @@ async fn only_the_hubs_own_path_empties_it_and_the_call_is_counted_and_logged() 
     let log = gateway.stop().await;
     let lines = log.find_all("INFO", "audit");
     let line = lines.iter().rfind(|line| line["action"] == "empty_hub");
-    assert_eq!(line.unwrap()["object"], "/api/hubs/chat");
+    assert_eq!(line.unwrap()["object"], "/api/hubs/chat/:empty");
     assert_eq!(line.unwrap()["outcome"], "success");
 }

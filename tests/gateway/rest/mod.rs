@@ -6,6 +6,7 @@
 mod audit;
 mod authentication;
 mod closes;
+mod dot_segments;
 mod empty;
 mod filters;
 mod history;

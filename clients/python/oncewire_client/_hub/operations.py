@@ -123,7 +123,7 @@ class Operations:
 
         A token that is still valid can use the hub again, so stop issuing them first.
         """
-        await self._rest.send("DELETE", "")
+        await self._rest.send("POST", ":empty")
 
     async def publish(
         self,
@@ -326,7 +326,7 @@ class Operations:
         """
         if not (method.isascii() and method.isalpha()):
             raise ValueError(f"{method!r} is not an HTTP method")
-        # httpx resolves these, so a DELETE of `connections/..` would empty the hub.
+        # httpx resolves these, so they would lead to another resource or hub.
         segments = path.partition("?")[0].partition("#")[0].split("/")
         if "." in segments or ".." in segments:
             raise ValueError(f"the path {path!r} has a dot segment")

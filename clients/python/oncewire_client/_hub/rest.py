@@ -83,9 +83,8 @@ class Rest:
         return jwt.encode({**claims, **times}, self._key, "HS256")
 
     def _url(self, path: str, query: Mapping[str, Any] | None) -> httpx.URL:
-        """Returns the URL of a path below the hub. An empty path names the hub."""
-        hub_url = f"{self.endpoint}/api/hubs/{self.hub}"
-        url = httpx.URL(f"{hub_url}/{path}" if path else hub_url)
+        """Returns the URL of a path below the hub."""
+        url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
         if query:
             url = url.copy_merge_params(query)
         return url

@@ -127,7 +127,7 @@ export class Hub {
    * the hub again, so stop issuing them first.
    */
   async empty(options: Api.CallOptions = {}): Promise<void> {
-    await this.#json({ method: "DELETE", path: "" }, options);
+    await this.#json({ method: "POST", path: ":empty" }, options);
   }
 
   /**

@@ -184,8 +184,7 @@ export class Rest {
   }
 
   #urlOf({ path, query = {} }: Call): string {
-    const hubUrl = `${this.access.endpoint}/api/hubs/${this.hub}`;
-    const url = new URL(path === "" ? hubUrl : `${hubUrl}/${path}`);
+    const url = new URL(`${this.access.endpoint}/api/hubs/${this.hub}/${path}`);
     for (const [name, value] of Object.entries(query)) {
       if (value !== undefined) url.searchParams.set(name, String(value));
     }
@@ -243,7 +242,7 @@ export class Rest {
 
 /**
  * Throws if a path has the segment `.` or `..`, in any form that `URL` resolves.
- * A DELETE of `../chat` would empty that hub.
+ * It would lead to another resource, or even to another hub.
  */
 export function checkPath(path: string): void {
   const beforeQuery = path.replace(/[?#].*/s, "");

@@ -35,7 +35,9 @@ pub fn run(args: &EmptyArgs) -> Result<(), Failure> {
         if !args.yes {
             confirm(&client)?;
         }
-        client.call(Method::DELETE, &[], &[], String::new()).await?;
+        client
+            .call(Method::POST, &[":empty"], &[], String::new())
+            .await?;
         print(&format!("emptied hub {}", client.hub))
     })
 }

@@ -213,7 +213,7 @@ test("a transaction needs the right of each message, and fencing, revoking, empt
     [["producer/write"], { path: "/producers/p/:fence" }, 200],
     [["producer/write"], { method: "DELETE", path: "/producers/p" }, 204],
     [["hub/read"], { method: "GET", path: "/audit" }, 200],
-    [["hub/delete"], { method: "DELETE", path: "" }, 204],
+    [["hub/delete"], { path: "/:empty" }, 204],
     [[revoke], { path: "/users/u/:revokeTokens" }, 204],
     ...Object.entries(sends).map(([right, receiver]) => [
       [right],

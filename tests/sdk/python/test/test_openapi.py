@@ -59,7 +59,7 @@ def test_the_description_equals_the_table_of_operations(gateway):
     for row in rows.splitlines():
         method, pattern, _, right, done, parameters = row.rstrip(";").split(maxsplit=5)
         below_hub = re.sub(r"\{(user|connection)\}", r"{\1Id}", json.loads(pattern))
-        path = ("/api/hubs/{hub}/" + below_hub).removesuffix("/")
+        path = "/api/hubs/{hub}/" + below_hub
         query = ["api-version", *json.loads(parameters)]
         table[method, path] = (
             re.findall(r"\{(\w+)\}", path),
