@@ -2,7 +2,7 @@
 //! event handler chooses.
 
 use axum::http::header::AUTHORIZATION;
-use axum::http::request;
+use axum::http::{HeaderName, request};
 use oncewire_protocol::log::ProducerEpoch;
 use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::{ConnectionId, Subprotocol};
@@ -17,6 +17,43 @@ use crate::query;
 /// The prefix of Azure Web PubSub's internal headers. They are left out of the event, so that a client can't
 /// forge them.
 const INTERNAL_HEADER_PREFIX: &str = "x-asrs-internal-";
+
+/// The headers whose names keep their usual spelling. Handlers that were written for Azure look them up in exactly this
+/// case, and all others in lower case.
+const WELL_KNOWN_HEADERS: [&str; 20] = [
+    "Accept",
+    "Accept-Encoding",
+    "Accept-Language",
+    "Cache-Control",
+    "Connection",
+    "Content-Length",
+    "Content-Type",
+    "Cookie",
+    "Host",
+    "Keep-Alive",
+    "Origin",
+    "Pragma",
+    "Referer",
+    "Sec-WebSocket-Extensions",
+    "Sec-WebSocket-Key",
+    "Sec-WebSocket-Protocol",
+    "Sec-WebSocket-Version",
+    "Upgrade",
+    "User-Agent",
+    "Via",
+];
+
+/// The claims that .NET's `ClaimTypes` knows by a long name, under which handlers for Azure read them.
+const LONG_CLAIM_NAMES: [(&str, &str); 2] = [
+    (
+        "sub",
+        "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/nameidentifier",
+    ),
+    (
+        "role",
+        "http://schemas.microsoft.com/ws/2008/06/identity/claims/role",
+    ),
+];
 
 /// The query parameter that names the session in a resume. It tells the handler that an event is for a renewal.
 const RESUME_PARAMETER: &str = "awps_connection_id";
@@ -38,7 +75,7 @@ pub(super) fn build_renewal_event(
 ) -> ConnectRequest {
     let marker = (RESUME_PARAMETER.to_owned(), vec![connection_id.to_string()]);
     let mut event = build_connect_event(request, params, connection_id, account);
-    event.claims = all_claims(token);
+    event.claims = claims(token);
     event.query.push(marker);
     event
 }
@@ -54,7 +91,7 @@ pub(super) fn build_connect_event(
     let query = request.uri.query().unwrap_or_default();
     let parsed_query = Query::parse(query).unwrap_or_default();
     let claims = access_token(request, &parsed_query)
-        .map(all_claims)
+        .map(claims)
         .unwrap_or_default();
     ConnectRequest {
         hub: params.hub.clone(),
@@ -134,18 +171,40 @@ fn parameters(query: &str) -> Vec<(String, Vec<String>)> {
     )
 }
 
-/// Returns the headers with lower-case names, without `Authorization` and internal headers. Invalid UTF-8 is
-/// converted lossily.
+/// Returns the token's claims, and copies of those in `LONG_CLAIM_NAMES` under each long name that the token lacks.
+fn claims(token: &str) -> Vec<(String, Vec<String>)> {
+    let mut claims = all_claims(token);
+    for (short_name, long_name) in LONG_CLAIM_NAMES {
+        if claims.iter().any(|(name, _)| name == long_name) {
+            continue;
+        }
+        if let Some((_, values)) = claims.iter().find(|(name, _)| name == short_name) {
+            claims.push((long_name.to_owned(), values.clone()));
+        }
+    }
+    claims
+}
+
+/// Returns the headers, without `Authorization` and internal headers. Invalid UTF-8 is converted lossily.
 fn headers(request: &request::Parts) -> Vec<(String, Vec<String>)> {
     let forwarded = request.headers.iter().filter(|(name, _)| {
         **name != AUTHORIZATION && !name.as_str().starts_with(INTERNAL_HEADER_PREFIX)
     });
     group_by_name(forwarded.map(|(name, value)| {
         (
-            name.as_str().to_owned(),
+            spelling(name).to_owned(),
             String::from_utf8_lossy(value.as_bytes()).into_owned(),
         )
     }))
+}
+
+/// Returns a header's name as `WELL_KNOWN_HEADERS` spells it, or else in lower case.
+fn spelling(name: &HeaderName) -> &str {
+    let name = name.as_str();
+    WELL_KNOWN_HEADERS
+        .into_iter()
+        .find(|known| known.eq_ignore_ascii_case(name))
+        .unwrap_or(name)
 }
 
 /// Groups values by name, in order of first occurrence. A linear search is enough, because a request has
@@ -215,7 +274,13 @@ mod tests {
         assert_eq!((event.roles, event.groups.len()), (vec!["r".to_owned()], 1));
         assert_eq!(
             event.claims,
-            pairs(&[("exp", &["7"]), ("role", &["r"]), ("sub", &["ann"])])
+            pairs(&[
+                ("exp", &["7"]),
+                ("role", &["r"]),
+                ("sub", &["ann"]),
+                (LONG_CLAIM_NAMES[0].1, &["ann"]),
+                (LONG_CLAIM_NAMES[1].1, &["r"])
+            ])
         );
         assert_eq!((event.query, event.headers), (Vec::new(), Vec::new()));
     }
@@ -240,8 +305,8 @@ mod tests {
             "/client/?hub=chat",
             &[("Authorization", bearer.as_bytes()), ("Host", b"h")],
         );
-        assert_eq!(in_header.claims.len(), 3);
-        assert_eq!(in_header.headers, pairs(&[("host", &["h"])]));
+        assert_eq!(in_header.claims.len(), 5);
+        assert_eq!(in_header.headers, pairs(&[("Host", &["h"])]));
         for event in [in_query, in_header] {
             assert!(!format!("{event:?}").contains("eyJzdWIi"));
         }
@@ -267,7 +332,7 @@ mod tests {
             ],
         );
         let expected: &[(&str, &[&str])] = &[
-            ("cookie", &["a=1", "b=2"]),
+            ("Cookie", &["a=1", "b=2"]),
             ("x-twice", &["1", "2, 3"]),
             ("x-utf8", &["é"]),
             ("x-latin1", &["a\u{FFFD}"]),

@@ -105,6 +105,45 @@ async function groupsOf(client, ...groups) {
   return client.messages.slice(before).map(({ group }) => group);
 }
 
+const LONG_SUB =
+  "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/nameidentifier";
+const LONG_ROLE =
+  "http://schemas.microsoft.com/ws/2008/06/identity/claims/role";
+
+test("well-known headers have their usual spelling, however the client writes them", async (t) => {
+  const headers = {
+    origin: "https://page.example",
+    COOKIE: "a=1",
+    "user-agent": "test",
+    "accept-language": "en",
+    "X-Forwarded-For": "10.0.0.1",
+  };
+  await JsonClient.connect(t, urlWith({}), [JSON_SUBPROTOCOL], { headers });
+  const [connect] = await application.seen("chat", 1, "connect");
+  assert.deepEqual(Object.keys(connect.headers).sort(), [
+    "Accept-Language",
+    "Connection",
+    "Cookie",
+    "Host",
+    "Origin",
+    "Sec-WebSocket-Extensions",
+    "Sec-WebSocket-Key",
+    "Sec-WebSocket-Protocol",
+    "Sec-WebSocket-Version",
+    "Upgrade",
+    "User-Agent",
+    "x-forwarded-for",
+  ]);
+});
+
+test("a long claim name is neither overwritten nor invented", async (t) => {
+  const url = urlWith({ sub: "ann", [LONG_SUB]: "own" });
+  await JsonClient.connect(t, url, [JSON_SUBPROTOCOL]);
+  const [connect] = await application.seen("chat", 1, "connect");
+  const { exp, aud, ...told } = connect.claims;
+  assert.deepEqual(told, { sub: ["ann"], [LONG_SUB]: ["own"] });
+});
+
 test("the handler receives the client's connection details, but not its token (1)", async (t) => {
   const claims = {
     sub: "ann",
@@ -132,6 +171,8 @@ test("the handler receives the client's connection details, but not its token (1
   assert.deepEqual(told, {
     sub: ["ann"],
     role: ["r1", "r2"],
+    [LONG_SUB]: ["ann"],
+    [LONG_ROLE]: ["r1", "r2"],
     tenant: ["t"],
     level: ["7"],
     admin: ["true"],
@@ -143,7 +184,7 @@ test("the handler receives the client's connection details, but not its token (1
   assert.deepEqual(connect.subprotocols, ["mine", JSON_SUBPROTOCOL]);
   assert.deepEqual(connect.clientCertificates, []);
   assert.deepEqual(
-    [connect.headers.cookie, connect.headers["x-custom"]],
+    [connect.headers.Cookie, connect.headers["x-custom"]],
     [["a=1; b=2"], ["c"]],
   );
   assert.deepEqual(
