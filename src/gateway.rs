@@ -348,6 +348,7 @@ impl Gateway {
         let health = self.health();
         let mut routes = HttpRoutes {
             probes: admin::public_router(self.health()),
+            root_probe: Router::new(),
             api: rest::router(apis.rest),
             demo: Router::new(),
             is_unhealthy: Some(Arc::new(move || health.fails())),
@@ -359,6 +360,8 @@ impl Gateway {
             let faults = FaultInjector::new(&DEMO_HUBS);
             routes.demo = self.demo_router(Arc::clone(&faults), admin_address);
             self.faults = Some(faults);
+        } else {
+            routes.root_probe = admin::root_router(self.health());
         }
         let edge = Edge {
             config: self.config,

@@ -183,6 +183,11 @@ pub fn public_router(health: Health) -> Router {
         .with_state(health)
 }
 
+/// Returns the router for the health check at `/`, which load balancers ask by default.
+pub fn root_router(health: Health) -> Router {
+    Router::new().route("/", get(get_status)).with_state(health)
+}
+
 /// Like [`public_router`], for the admin listener. The body also names any damaged hubs and degraded subscriptions.
 pub fn private_router(health: Health) -> Router {
     Router::new()

@@ -668,13 +668,13 @@ fn serve_enables_the_demo_only_on_request_and_warns_about_it() {
         let common = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0"];
         let running = RunningProcess::start(&mut oncewire(&[&common, arguments].concat()));
         let (endpoint, _) = connection_string(&running.line());
-        for path in ["/", "/demo/status"] {
-            let answer = http_request(address(&endpoint), "GET", path);
-            assert!(
-                answer.starts_with(&format!("HTTP/1.1 {status} ")),
-                "{answer}"
-            );
-        }
+        let answer = http_request(address(&endpoint), "GET", "/demo/status");
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{answer}"
+        );
+        let root = http_request(address(&endpoint), "GET", "/");
+        assert_eq!(root.contains("text/html"), status == "200", "{root}");
         running.signal("TERM");
         let (_, log) = running.end();
         assert_eq!(

@@ -60,6 +60,7 @@ mod requests;
 pub mod rest;
 mod restarts;
 mod rewind;
+mod root_path;
 mod saved;
 mod shutdown;
 mod soak;

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request};
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, UPGRADE};
 use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use crate::edge::refusal::ERROR_CODE_HEADER;
@@ -23,6 +24,16 @@ pub(super) async fn not_found(request: Request) -> Response {
     tracing::debug!(%method, path, peer = peer.map(tracing::field::display), status = 404, reason, "path not found");
     let code = [(ERROR_CODE_HEADER, "Error.Path.Unknown")];
     (StatusCode::NOT_FOUND, code, reason).into_response()
+}
+
+/// Middleware that answers a WebSocket handshake as if the path had no route. A client whose URL lacks its path would take
+/// a 200 for the answer of a proxy, and retry for ever.
+pub(super) async fn not_found_for_websockets(request: Request, next: Next) -> Response {
+    let upgrade = request.headers().get(UPGRADE);
+    if upgrade.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+        return not_found(request).await;
+    }
+    next.run(request).await
 }
 
 /// Returns the 404 text for `path`, with a hint if the path resembles a known endpoint. Endpoints are matched

@@ -13,7 +13,7 @@ use axum::extract::{Request, State};
 use axum::handler::Handler as _;
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, request};
-use axum::middleware::{Next, from_fn_with_state, map_response, map_response_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response, map_response_with_state};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::Semaphore;
 use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
@@ -34,12 +34,14 @@ const DEMO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a browser may cache a CORS preflight response.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The HTTP routes served next to the client endpoint. The three routers share no concurrency limit, so
+/// The HTTP routes served next to the client endpoint. The routers share no concurrency limit, so
 /// overloading one does not block the others.
 #[derive(Default)]
 pub struct HttpRoutes {
     /// Liveness and health checks, which have no concurrency limit.
     pub probes: Router,
+    /// The health check at `/`, which has no concurrency limit either. Empty if the demo's page is there.
+    pub root_probe: Router,
     /// The routes for applications and monitoring systems.
     pub api: Router,
     /// The demo page and its endpoints.
@@ -57,6 +59,7 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let config = &shared.edge.config;
     let HttpRoutes {
         probes,
+        root_probe,
         api,
         demo,
         is_unhealthy,
@@ -84,12 +87,15 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
         counters,
         lag,
     );
-    // This middleware refuses clients of unsupported protocols, such as MQTT. Besides unknown paths, the demo
-    // needs it too, because its page is at `/`, where some MQTT clients connect by default.
+    // This middleware refuses clients of unsupported protocols, such as MQTT. Besides unknown paths, the routes
+    // at `/` need it too, because that is where some MQTT clients connect by default.
     let refuse_unsupported = from_fn_with_state(Arc::clone(shared), upgrade::refuse_unsupported);
     let demo = demo.layer(refuse_unsupported.clone());
+    let root_probe = root_probe
+        .layer(from_fn(fallback::not_found_for_websockets))
+        .layer(refuse_unsupported.clone());
     let cors = from_fn_with_state(shared.edge.engine.current_config().clone(), apply_cors);
-    let http_router = probes.merge(api).merge(demo).layer(cors);
+    let http_router = probes.merge(root_probe).merge(api).merge(demo).layer(cors);
     let routes = with_prefixes(
         upgrade::router(shared).merge(http_router),
         &config.public_urls,
