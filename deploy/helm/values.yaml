@@ -69,6 +69,9 @@ extraVolumeMounts: []
 resources:
   requests: { cpu: 500m, memory: 1Gi }
 
+# For the Service that your ingress uses. A cloud's load balancer may read its health check and timeouts there.
+serviceAnnotations: {}
+
 podAnnotations:
   prometheus.io/scrape: "true"
   prometheus.io/port: "7081"

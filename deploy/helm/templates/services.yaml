@@ -4,6 +4,10 @@ kind: Service
 metadata:
   name: {{ .Release.Name }}
   labels: {{ include "oncewire.labels" . }}
+  {{- with .Values.serviceAnnotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   ipFamilyPolicy: PreferDualStack
   selector: {{ include "oncewire.labels" . }}

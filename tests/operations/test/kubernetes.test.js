@@ -335,6 +335,20 @@ test(
   },
 );
 
+test("the chart annotates only the public Service", needs("helm"), async () => {
+  const serviceAnnotations = { "example.com/idle-timeout": "60" };
+  const { stdout } = await run(
+    "helm",
+    ["template", CHART, ...REQUIRED, "--values", "-"],
+    { input: JSON.stringify({ serviceAnnotations }) },
+  );
+  const annotation = '\n  annotations:\n    example.com/idle-timeout: "60"\n';
+  const objects = stdout.split("\n---\n");
+  const annotated = objects.filter((object) => object.includes(annotation));
+  assert.equal(annotated.length, 1);
+  assert.match(annotated[0], /^kind: Service$.*port: 7080/ms);
+});
+
 test(
   "the chart sets variables and mounts the Secrets for NATS where its configuration expects them",
   needs("helm"),
