@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::{ConnectInfo, Request};
-use axum::http::header::{HeaderName, RETRY_AFTER, SEC_WEBSOCKET_VERSION, WWW_AUTHENTICATE};
+use axum::http::header::{
+    HeaderName, ORIGIN, RETRY_AFTER, SEC_WEBSOCKET_VERSION, WWW_AUTHENTICATE,
+};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::log::RewindError;
@@ -18,7 +20,7 @@ use crate::engine::{
 };
 use crate::telemetry::{
     Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal,
-    UpgradeRefusal,
+    UpgradeRefusal, truncate_with_ellipsis,
 };
 
 /// The `Retry-After` value, in seconds, for a client that is refused because the gateway is at capacity.
@@ -27,6 +29,8 @@ const AT_CAPACITY_RETRY_SECONDS: u64 = 5;
 const HUB_CHARS_MAX: usize = 128;
 /// The maximum number of characters of an unknown parameter's name to log.
 const PARAMETER_CHARS_MAX: usize = 64;
+/// The maximum number of bytes of a refused origin to log, after escaping.
+const ORIGIN_BYTES_MAX: usize = 200;
 
 /// The reason for responding with an error status instead of upgrading.
 ///
@@ -177,12 +181,14 @@ impl From<HubUnavailable> for UpgradeError {
     }
 }
 
-/// The hub name and client address of an upgrade request, for logging.
+/// The hub name, client address and origin of an upgrade request, for logging.
 pub(super) struct RequestInfo {
     /// The hub name as the client gave it, truncated.
     pub hub: String,
     /// The client's address. Behind a trusted proxy, it is the address that the proxy reports.
     pub peer: Option<SocketAddr>,
+    /// The `Origin` header, as the client sent it.
+    origin: Option<HeaderValue>,
 }
 
 impl RequestInfo {
@@ -194,7 +200,14 @@ impl RequestInfo {
         Self {
             hub,
             peer: request.extensions().get().map(|ConnectInfo(peer)| *peer),
+            origin: request.headers().get(ORIGIN).cloned(),
         }
+    }
+
+    /// Returns the origin escaped and truncated, because any client can send any bytes there.
+    fn printable_origin(&self) -> Option<String> {
+        let escaped = self.origin.as_ref()?.as_bytes().escape_ascii().to_string();
+        Some(truncate_with_ellipsis(&escaped, ORIGIN_BYTES_MAX))
     }
 }
 
@@ -203,6 +216,7 @@ impl RequestInfo {
 ///
 /// - a limit on sockets, sessions or memory. The engine warns of a limit on hubs;
 /// - a missing or invalid access token;
+/// - an origin that is not allowed;
 /// - an unsupported protocol.
 ///
 /// Also reports delayed resumes, dropped `disconnected` events, unknown parameters, and `connect` handlers that choose a
@@ -213,6 +227,7 @@ pub struct RefusalReporter {
     tokens: TokenRefusalReporter,
     connections_max_throttle: LogThrottle,
     at_capacity_throttle: LogThrottle,
+    origin_throttle: LogThrottle,
     unsupported_throttle: KeyedLogThrottle<UnsupportedProtocol>,
     /// Throttles warnings about clients that keep resuming without acknowledging anything.
     reconnect_loop_throttle: KeyedLogThrottle<HubName>,
@@ -230,6 +245,7 @@ impl RefusalReporter {
             tokens: TokenRefusalReporter::new("clients", Arc::clone(counters)),
             connections_max_throttle: throttle("refusing clients at the socket limit"),
             at_capacity_throttle: throttle("refusing clients at the session or memory limit"),
+            origin_throttle: throttle("refusing origins that are not allowed"),
             unsupported_throttle: KeyedLogThrottle::new(
                 "refusing clients of an unsupported protocol",
             ),
@@ -248,7 +264,7 @@ impl RefusalReporter {
 
     /// Logs and counts an upgrade that is refused with an HTTP status.
     pub(super) fn report(&self, refusal: &UpgradeError, request_info: &RequestInfo) {
-        let RequestInfo { hub, peer } = request_info;
+        let RequestInfo { hub, peer, .. } = request_info;
         let status = refusal.status().as_u16();
         let now = Instant::now();
         tracing::debug!(hub, peer = peer.map(tracing::field::display), status, reason = %refusal, "upgrade refused");
@@ -260,6 +276,14 @@ impl RefusalReporter {
                 if self.unsupported_throttle.should_log(protocol, now) =>
             {
                 tracing::warn!(%protocol, peer = peer.map(tracing::field::display), "{refusal}");
+            }
+            // A browser does not tell a page why its WebSocket has failed, so the page's author can only learn it here.
+            UpgradeError::ForeignOrigin if self.origin_throttle.should_log(now) => {
+                tracing::warn!(
+                    hub,
+                    origin = request_info.printable_origin().as_deref(),
+                    "refusing a web page: its origin is not in allowed_origins"
+                );
             }
             UpgradeError::SocketLimit if self.connections_max_throttle.should_log(now) => {
                 tracing::warn!("refusing clients: the open file limit (ulimit -n) is reached");
@@ -342,7 +366,7 @@ impl RefusalReporter {
         connection_id: Option<&str>,
         request_info: &RequestInfo,
     ) {
-        let RequestInfo { hub, peer } = request_info;
+        let RequestInfo { hub, peer, .. } = request_info;
         let peer = peer.map(tracing::field::display);
         let reason = refusal_text(refusal);
         tracing::debug!(hub, connection_id, peer, reason, "resume refused");

@@ -6,6 +6,7 @@ use oncewire::config::{Config, HubOverrides};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::gateway::diagnostics::LoggedGateway;
 use crate::support::*;
 
 const FOREIGN: &str = "https://page.example";
@@ -190,4 +191,39 @@ async fn answers_may_be_read_by_pages_of_listed_origins_alone() {
     }
     let without = head(&gateway, "GET", "").await;
     assert!(without.starts_with("http/1.1 200 "), "{without}");
+}
+
+const WARNING: &str = "refusing a web page";
+
+async fn gateway_with_list() -> LoggedGateway {
+    LoggedGateway::start(&format!("allowed_origins = ['{LISTED}']")).await
+}
+
+#[tokio::test]
+async fn the_first_refused_origin_is_named_in_a_warning() {
+    let gateway = gateway_with_list().await;
+    for origin in ["https://www.app.example", FOREIGN, FOREIGN] {
+        let connector = Connector::new(gateway.address()).token(&Token::user("a"));
+        assert_eq!(connector.header("Origin", origin).status().await, 403);
+    }
+    let log = gateway.stop().await;
+    let warning = log.find_one("WARN", WARNING);
+    assert_eq!(warning["origin"], "https://www.app.example");
+    assert!(warning["message"].to_string().contains("allowed_origins"));
+}
+
+#[tokio::test]
+async fn a_hostile_origin_is_logged_short_and_escaped() {
+    let gateway = gateway_with_list().await;
+    let origin = format!("https://a\t\u{2028}\u{9b}{}", "x".repeat(10_000));
+    let path = "/client/hubs/chat/groups/g/events";
+    let request = HttpRequest::new(gateway.address(), "GET", path).header("origin", &origin);
+    assert_eq!(request.send().await.status, 403);
+    let log = gateway.stop().await;
+    let logged = log.find_one("WARN", WARNING)["origin"].as_str().unwrap();
+    assert!(
+        logged.starts_with(r"https://a\t\xe2\x80\xa8\xc2\x9bx"),
+        "{logged}"
+    );
+    assert!(logged.len() < 300, "{logged}");
 }
