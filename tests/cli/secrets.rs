@@ -169,6 +169,59 @@ fn no_flag_and_no_variable_shows_credentials() {
 }
 
 #[test]
+fn a_value_that_cannot_be_a_secret_is_shown() {
+    for (flag, value) in [
+        ("--listen", "8080"),
+        ("--listen", "80800"),
+        ("--listen", ":8080"),
+        ("--listen", "*:8080"),
+        ("--listen", "localhost:"),
+        ("--listen", "::"),
+        ("--listen", "[::]"),
+        ("--listen", "[::1]:80800"),
+        ("--admin-listen", "http://0.0.0.0:8080/"),
+        ("--public-url", "wss://chat.example.com"),
+        ("--drain-seconds", "30s"),
+        ("--drain-seconds", "1.5"),
+        ("--nats-replicas", "-1"),
+        ("--store", "disc"),
+    ] {
+        let message = expect_usage_error(&mut oncewire(&["serve", &format!("{flag}={value}")]));
+        assert!(message.contains(&format!("'{value}'")), "{message}");
+    }
+}
+
+#[test]
+fn a_value_that_only_resembles_a_number_or_an_address_is_masked() {
+    for value in [
+        "73914628",
+        "7hunter2",
+        ":hunter2",
+        "7391:73914628",
+        "localhost:hunter2",
+        "hunter2://localhost",
+        "https://example.com/hunter2",
+        "disk-hunter2",
+    ] {
+        for flag in ["--listen", "--store"] {
+            let message = expect_usage_error(&mut oncewire(&["serve", flag, value]));
+            assert!(!message.contains(value), "{message}");
+        }
+    }
+}
+
+#[test]
+fn the_error_for_a_port_alone_says_what_to_write() {
+    const ADVICE: &str = "write 127.0.0.1:8080, or 0.0.0.0:8080";
+    for value in ["8080", ":8080", "*:8080"] {
+        let message = expect_usage_error(oncewire(&["serve"]).env("ONCEWIRE_LISTEN", value));
+        assert!(message.contains(ADVICE), "{message}");
+        let message = visible(&format!("listen = '{value}'")).unwrap_err();
+        assert!(message.contains(ADVICE), "{message}");
+    }
+}
+
+#[test]
 fn a_reload_with_a_malformed_url_does_not_log_its_password() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("oncewire.toml");

@@ -8,7 +8,7 @@
 //! - An error about a value that can't be parsed goes through [`mask_value`], because parsers quote their
 //!   input.
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 
 use super::MASK;
 
@@ -26,6 +26,8 @@ const NATS_SEED_BYTES: usize = 58;
 /// The maximum length of a host name with its port and path that error messages show unmasked. A longer value
 /// may contain a token.
 const ADDRESS_BYTES_MAX: usize = 64;
+/// The maximum length of a number that error messages show unmasked, which is that of a port. A longer one may be a password.
+const NUMBER_BYTES_MAX: usize = 5;
 /// The minimum length of a value that is masked wherever it occurs in a message. A shorter one could be an
 /// ordinary word, so it is masked only inside quotes or after `://`.
 const UNQUOTED_BYTES_MIN: usize = 12;
@@ -47,11 +49,11 @@ pub fn has_credentials(value: &str) -> bool {
     has_user || has_query || is_seed || SECRET_MARKERS.iter().any(|marker| lower.contains(marker))
 }
 
-/// Replaces `value` with `***` in an error message. A plain address, such as `example.com:80`, is not masked,
-/// because the message may explain how to correct it. A value shorter than 12 bytes is masked only inside
-/// quotes or after `://`.
+/// Replaces `value` with `***` in an error message. A short number or a plain address, such as `8080` or
+/// `example.com:80`, is not masked, because the message may explain how to correct it. A value shorter than
+/// 12 bytes is masked only inside quotes or after `://`.
 pub fn mask_value(message: &str, value: &str) -> String {
-    if value.is_empty() || is_address(value) {
+    if value.is_empty() || is_short_number(value) || is_address(value) {
         return message.to_owned();
     }
     let mut message = message.replace(&format!("{value:?}"), &format!("{MASK:?}"));
@@ -73,25 +75,51 @@ pub fn redacted(text: &str) -> &str {
     if has_credentials(text) { MASK } else { text }
 }
 
-/// Returns true if `value` is a plain address, which an error message may show:
-///
-/// - An IP address with a port.
-/// - `localhost`, a host name with a dot, or an IPv4 address, optionally with a port and a path. The host and
-///   path may contain only lowercase letters, digits, `.`, `-` and `/`, and the whole value may have at most
-///   `ADDRESS_BYTES_MAX` bytes.
+/// Returns true if `value` is a number no longer than a port, optionally with a unit of time, such as `8080`, `-1` or `30s`.
+fn is_short_number(value: &str) -> bool {
+    let number = value.trim_end_matches(char::is_alphabetic);
+    let unit = &value[number.len()..];
+    number.len() <= NUMBER_BYTES_MAX
+        && number.parse::<f32>().is_ok()
+        && ["", "ms", "s", "m", "h", "d"].contains(&unit)
+}
+
+/// Returns true if `value` is a plain address of at most `ADDRESS_BYTES_MAX` bytes: an authority (see `is_authority`) with
+/// either a scheme or a path. A URL with both is left out, because webhooks often have a secret in their path.
 fn is_address(value: &str) -> bool {
-    let is_address_byte =
-        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte);
+    if value.len() > ADDRESS_BYTES_MAX {
+        return false;
+    }
+    if let Some((scheme, rest)) = value.split_once("://") {
+        let is_known = ["http", "https", "ws", "wss", "tcp"].contains(&scheme);
+        return is_known && is_authority(rest.trim_end_matches('/'));
+    }
     let (authority, path) = value.split_once('/').unwrap_or((value, ""));
-    let host = match authority.split_once(':') {
-        Some((host, port)) if port.parse::<u32>().is_ok() => host,
-        _ => authority,
+    is_authority(authority) && is_plain(path)
+}
+
+/// Returns true if `text` is a host with an optional port, or `:PORT` or `*:PORT`. A host is an IP address, `localhost`, or
+/// a plain name with a dot.
+fn is_authority(text: &str) -> bool {
+    let is_host = |host: &str| {
+        let is_name = host.contains('.') || host == "localhost";
+        let is_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        is_ip || is_name && is_plain(host) && !host.contains('/')
     };
-    let is_host = host.contains('.') || host == "localhost";
-    value.parse::<SocketAddr>().is_ok()
-        || value.len() <= ADDRESS_BYTES_MAX
-            && is_host
-            && host.bytes().chain(path.bytes()).all(is_address_byte)
+    if is_host(text) {
+        return true;
+    }
+    let Some((host, port)) = text.rsplit_once(':') else {
+        return false;
+    };
+    let is_port = port.is_empty() || is_short_number(port);
+    is_port && (matches!(host, "" | "*") || is_host(host))
+}
+
+/// Returns true if `text` has only lowercase letters, digits, `.`, `-` and `/`.
+fn is_plain(text: &str) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-/".contains(&byte))
 }
 
 #[cfg(test)]

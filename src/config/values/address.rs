@@ -24,6 +24,9 @@ pub enum BadListenAddress {
         "{0:?} is not an address with a port, such as 127.0.0.1:7080, localhost:7080, or 0.0.0.0:7080 for all interfaces"
     )]
     Malformed(String),
+    /// The string names a port, but no host.
+    #[error("the port needs an address: write 127.0.0.1:{0}, or 0.0.0.0:{0} for all interfaces")]
+    NoHost(u16),
     /// The host name does not resolve.
     #[error("can't listen on {0:?}: the name does not resolve")]
     UnresolvedHost(String),
@@ -55,6 +58,11 @@ pub enum BadPublicUrl {
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> {
     if let Ok(address) = text.parse() {
         return Ok(address);
+    }
+    if let Ok(port) = text.trim_start_matches(['*', ':']).parse()
+        && !text.contains("::")
+    {
+        return Err(BadListenAddress::NoHost(port));
     }
     let malformed = || BadListenAddress::Malformed(text.to_owned());
     let (name, port) = text.rsplit_once(':').ok_or_else(malformed)?;
@@ -173,8 +181,6 @@ mod tests {
     fn the_error_for_an_invalid_address_shows_an_example() {
         for bad in [
             "",
-            "8080",
-            ":8080",
             "localhost",
             "localhost:",
             "localhost:x",

@@ -147,7 +147,7 @@ impl Cli {
 }
 
 /// Like [`clap::Error::exit`], but masks the argument that the error quotes, because it may be a secret. An
-/// argument that looks like a misspelt flag or subcommand is not masked.
+/// argument that looks like a misspelt flag, subcommand or choice is not masked.
 fn exit_without_secrets(error: &clap::Error) -> ! {
     let context = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
@@ -161,7 +161,7 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
     let is_misspelled_name = match context {
         ContextKind::InvalidArg => rejected.starts_with('-') && !has_credentials(rejected),
         ContextKind::InvalidSubcommand => rejected.bytes().all(is_name_byte),
-        _ => false,
+        _ => error.get(ContextKind::SuggestedValue).is_some() && rejected.bytes().all(is_name_byte),
     };
     if is_misspelled_name {
         error.exit();
