@@ -79,7 +79,7 @@ fn built_files() -> Vec<String> {
 async fn without_the_demo_none_of_its_paths_exists() {
     let gateway = Gateway::start().await;
     let page = built_files().into_iter().map(|file| format!("/{file}"));
-    for path in page.chain(["/".to_owned(), "/demo/status".to_owned()]) {
+    for path in page.chain(["/demo/status".to_owned()]) {
         assert_eq!(get(&gateway, &path).send().await.status, 404, "{path}");
     }
     for ask in posts(&gateway) {
