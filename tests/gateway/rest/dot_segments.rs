@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::gateway::diagnostics::LoggedGateway;
 
 /// The ids that are tried in each placeholder, in all combinations.
 const IDS: [&str; 5] = ["a", ".", "..", "", ":empty"];
@@ -75,7 +76,7 @@ fn resolve<'a>(mut path: Vec<&'a str>, segment: &'a str) -> Vec<&'a str> {
 
 #[tokio::test]
 async fn no_id_shortens_a_path_to_an_operation_that_deletes_data() {
-    let gateway = Gateway::with(|config| config.metrics = true).await;
+    let gateway = LoggedGateway::start("").await;
     let address = gateway.address();
     let operations = described_operations(address).await;
     assert!(operations.len() > 40, "{operations:?}");
@@ -98,6 +99,7 @@ async fn no_id_shortens_a_path_to_an_operation_that_deletes_data() {
             reached.insert(line.split('"').nth(1).unwrap());
         }
     }
+    gateway.stop().await;
     assert!(reached.contains("close"), "{reached:?}");
     reached.retain(|operation| !HARMLESS.contains(operation));
     assert_eq!(reached, BTreeSet::new());
