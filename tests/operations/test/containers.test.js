@@ -2,9 +2,11 @@
  * The compose files and the image's health check. support/container.js says how they run without an engine.
  */
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { describe, test } from "node:test";
 
 import { page } from "../../support/js/pages.js";
+import { repositoryFile } from "../../support/js/processes.js";
 import { assertRestores } from "../support/backups.js";
 import { composeConfig, composeUp } from "../support/compose.js";
 import {
@@ -127,6 +129,15 @@ test("the image without a certificate does not warn about its https address", as
 });
 
 // The whole build takes too long for CI: see long/dockerfile.test.js.
+test("the Dockerfile builds with the Rust that CI uses", () => {
+  const read = (name) => readFileSync(repositoryFile(name), "utf8");
+  const [, version] = /RUST_VERSION: "(.+)"/.exec(
+    read(".github/workflows/ci.yml"),
+  );
+  const pinned = read("Dockerfile").match(/(?<=^FROM rust:)[^-\s]+/gm);
+  assert.deepEqual(new Set(pinned), new Set([version]));
+});
+
 test("cargo accepts the manifests that the Dockerfile's first stage leaves without sources", async (t) => {
   const stage = await build(t, await temporaryFolder(t), "manifests");
   await run("cargo", [
