@@ -215,11 +215,14 @@ impl Gateway {
             .ok_or(GatewayError::NoAccessKey)?;
         let secondary = config.secondary_access_key.as_ref();
         let access_keys = AccessKeys::new(primary.expose(), secondary.map(Secret::expose))?;
+        let counters = Arc::<Counters>::default();
+        let expiry = counters.metrics.certificate_expiry.clone();
         let tls = match (&config.tls_cert, &config.tls_key) {
-            (Some(certificate), Some(key)) => Some(Tls::from_files(certificate, key)?),
+            (Some(certificate), Some(key)) => Some(Tls::from_files(certificate, key, expiry)?),
             _ if config.tls_self_signed => Some(Tls::self_signed(
                 storage.directory.as_deref(),
                 &config.public_urls,
+                expiry,
             )?),
             _ => None,
         };
@@ -232,7 +235,6 @@ impl Gateway {
         let tls = tls.map(with_client_auth).transpose()?;
         let identity =
             Authenticator::new(&config, access_keys.clone(), &storage.reconnection_secret)?;
-        let counters = Arc::<Counters>::default();
         let events = Webhooks::new(&config, access_keys.clone(), Arc::clone(&counters))?;
         let options = EngineOptions {
             event_handlers: Arc::new(events.clone()),
@@ -255,6 +257,11 @@ impl Gateway {
             events,
             reloader: None,
         })
+    }
+
+    /// Returns a warning if a certificate in `tls_cert` has expired or is not valid yet.
+    pub fn certificate_warning(&self) -> Option<String> {
+        self.tls.as_ref()?.warning()
     }
 
     /// Tells the built-in demo page whether a supervisor process restarts this one when it is killed.

@@ -19,6 +19,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use url::{Position, Url};
 
+use crate::pem::{self, PemError};
+
 /// Maximum total size of a response's headers, in bytes.
 const HEADERS_BYTES_MAX: u32 = 32 * 1024;
 /// Maximum number of headers in an HTTP/1 response.
@@ -44,6 +46,9 @@ pub enum ClientError {
     /// The CA file is unreadable, has no certificate, or has an invalid one.
     #[error("no certificate can be read from {}: it must be in PEM", .0.display())]
     BadCaFile(PathBuf),
+    /// Certificates in a CA file are joined without a line break.
+    #[error(transparent)]
+    JoinedCaFile(PemError),
     /// The system has no trusted CA certificates.
     #[error(
         "the system has no trusted CA certificates: install them (ca-certificates), or name a file of them in SSL_CERT_FILE"
@@ -334,18 +339,38 @@ pub fn tls_config(tls_ca: Option<&Path>) -> Result<ClientConfig, ClientError> {
     tls_config_with_roots(load_roots(tls_ca)?)
 }
 
-fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
+/// Returns the file that `SSL_CERT_FILE` names in place of the system's CAs.
+pub(crate) fn system_ca_file() -> Option<PathBuf> {
+    std::env::var_os("SSL_CERT_FILE").map(PathBuf::from)
+}
+
+/// Returns the contents of a CA file, or nothing if it is unreadable.
+fn read_ca_file(path: &Path) -> Result<Vec<u8>, ClientError> {
+    match pem::read(path) {
+        Ok(pem) => Ok(pem),
+        Err(PemError::Unreadable { .. }) => Ok(Vec::new()),
+        Err(error @ PemError::Joined(_)) => Err(ClientError::JoinedCaFile(error)),
+    }
+}
+
+/// Returns the CAs in the PEM file `tls_ca`, or the system's CAs if `tls_ca` is `None`.
+pub(crate) fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
     let mut store = RootCertStore::empty();
     let Some(path) = tls_ca else {
         // System trust stores can contain malformed certificates. Skip those.
         store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        // That call has skipped each certificate that follows a byte order mark.
+        if let Some(path) = system_ca_file() {
+            let pem = read_ca_file(&path)?;
+            store.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
+        }
         if store.is_empty() {
             return Err(ClientError::NoSystemRoots);
         }
         return Ok(store);
     };
     let bad_ca_file = || ClientError::BadCaFile(path.to_owned());
-    for certificate in CertificateDer::pem_file_iter(path).map_err(|_| bad_ca_file())? {
+    for certificate in CertificateDer::pem_slice_iter(&read_ca_file(path)?) {
         let certificate = certificate.map_err(|_| bad_ca_file())?;
         store.add(certificate).map_err(|_| bad_ca_file())?;
     }

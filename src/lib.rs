@@ -35,6 +35,7 @@
 //! | [`telemetry`] | Provides logging, the audit log and metric counters. |
 //! | [`traces`] | Samples OpenTelemetry traces and exports them over OTLP. |
 //! | [`http`] | Provides the HTTP client for outgoing requests. |
+//! | [`pem`] | Reads files of certificates and keys. |
 //! | [`query`] | Parses URL query strings. |
 //! | [`idle_memory`] | Makes idle threads return their free memory. |
 //! | `no_links` | Opens files below a directory without following a link. |
@@ -45,9 +46,9 @@
 //! bin -> demo -> {edge, rest, events, admin} -> engine -> store -> oncewire_protocol
 //! ```
 //!
-//! `auth`, `config`, `http`, `idle_memory`, `no_links`, `query`, `reload` and `telemetry` are leaves: they import no other module of
-//! this crate, except that `auth` uses `telemetry` to report refused tokens. `identity` and `traces` import
-//! only leaves. `edge` and `rest` use `identity` to authenticate requests.
+//! `auth`, `config`, `http`, `idle_memory`, `no_links`, `pem`, `query`, `reload` and `telemetry` are leaves: they import no other
+//! module of this crate, except that `auth` uses `telemetry` to report refused tokens, and `http` uses `pem`. `identity` and
+//! `traces` import only leaves. `edge` and `rest` use `identity` to authenticate requests.
 //!
 //! # The path of a message
 //!
@@ -83,6 +84,7 @@ pub mod http;
 pub mod identity;
 pub mod idle_memory;
 mod no_links;
+pub mod pem;
 pub mod query;
 pub mod reload;
 pub mod rest;

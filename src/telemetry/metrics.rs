@@ -159,6 +159,8 @@ metrics! {
     storage_damage: Counter = Counter::default() => "storage_damage",
     /// Refused reloads that are not fixed yet: 1 each for the configuration, the TLS certificate and the client CA.
     reload_refused: Gauge = Gauge::default() => "reload_refused",
+    /// Unix time at which the TLS certificate in use or its intermediate expires, or 0 without TLS.
+    certificate_expiry: Gauge = Gauge::default() => "tls_certificate_expiry_timestamp_seconds",
     /// New sessions and renewals that wait for their turn to call a connect handler.
     connects_waiting: Gauge = Gauge::default() => "connects_waiting",
     /// Duration of each event handler call, including retries.

@@ -1,5 +1,6 @@
 //! Tests of the `oncewire` command: flags, environment variables, exit codes and output.
 
+mod certificates;
 mod client;
 mod configuration;
 mod dev;

@@ -39,6 +39,7 @@ impl Files {
         let authority =
             CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
         self.write("ca", &authority.pem());
+        self.write("server-ca", &authority.pem());
         for (name, host) in [("server", "127.0.0.1"), ("client", "gateway")] {
             let mut params = CertificateParams::new([host.to_owned()]).unwrap();
             let key = KeyPair::generate().unwrap();
@@ -50,14 +51,23 @@ impl Files {
 
     /// Starts a server with these certificates. The gateways trust it, but have no client certificate.
     fn tls_cluster(&self, tls_options: &str, other_options: &str) -> Cluster {
-        let [ca, cert, key] = ["ca", "server", "server-key"].map(|name| self.path(name));
+        let [ca, server_ca, cert, key] =
+            ["ca", "server-ca", "server", "server-key"].map(|name| self.path(name));
         let tls = format!(
-            "tls {{ ca_file: {ca:?}, cert_file: {cert:?}, key_file: {key:?}, {PATIENT}, {tls_options} }}"
+            "tls {{ ca_file: {server_ca:?}, cert_file: {cert:?}, key_file: {key:?}, {PATIENT}, {tls_options} }}"
         );
         Cluster::on(
             Nats::start_with(1, &format!("{tls}\n{other_options}")).unwrap(),
             &format!("nats_tls_ca = {ca:?}"),
         )
+    }
+
+    /// Puts a byte order mark at the start of each file that the gateway reads.
+    fn mark_gateway_files(&self) {
+        for name in ["ca", "client", "client-key"] {
+            let text = fs::read_to_string(self.path(name)).unwrap();
+            self.write(name, &format!("\u{feff}{text}"));
+        }
     }
 
     fn with_certificate(&self, mut command: Command) -> Command {
@@ -81,7 +91,7 @@ async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survi
         &format!("nats_credentials = {:?}", files.path("creds")),
     );
     let valid = operator.credentials(0);
-    files.write("creds", &valid);
+    files.write("creds", &format!("\u{feff}{valid}"));
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;
     let mut bob = a.reliable("bob").await;
@@ -193,6 +203,25 @@ async fn a_renewed_authority_and_client_certificate_are_read_and_half_written_on
     cluster.nats.restart_all().unwrap();
     a.wait_for_log("could not load private key").await;
     files.write("client-key", &key);
+    publish_until_stored(&mut ann, 1, "renewed").await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn tls_files_with_a_byte_order_mark_are_read_and_renewed_and_still_verify_the_server() {
+    let files = Files::new();
+    files.issue_certificates();
+    files.mark_gateway_files();
+    let mut cluster = files.tls_cluster("verify: true", "");
+    let a = Node::start(&mut files.with_certificate(cluster.serve("a"))).await;
+    let mut ann = a.reliable("ann").await;
+
+    files.issue_certificates();
+    files.mark_gateway_files();
+    // The server still has a certificate of the old authority.
+    let mut b = files.with_certificate(cluster.serve("b"));
+    expect_output(&mut b, 2, &["invalid peer certificate"]).await;
+    cluster.nats.restart_all().unwrap();
     publish_until_stored(&mut ann, 1, "renewed").await;
 }
 

@@ -13,9 +13,9 @@ use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage, Resolve
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ServerConfig, ServerConnection};
 
-use super::certificate::read_file;
 use super::client_auth::{self, AnyIssuerVerifier, ClientCertificate};
 use super::{Stream, TlsError};
+use crate::pem;
 use crate::reload::{Reloadable, Watcher};
 
 /// The only ALPN protocol offered, because the WebSocket upgrade is an HTTP/1.1 feature.
@@ -133,7 +133,7 @@ impl Reloadable for ClientCaFile {
     type Error = TlsError;
 
     fn read(&self) -> Result<Vec<u8>, TlsError> {
-        read_file(&self.file).map_err(TlsError::ClientCa)
+        pem::read(&self.file).map_err(|error| TlsError::ClientCa(error.into()))
     }
 
     fn file_bytes(pem: &Vec<u8>) -> Vec<&[u8]> {

@@ -1,32 +1,52 @@
 //! Reads a certificate and its private key from files, and validates them before use.
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
+use tokio_rustls::rustls::pki_types::pem::{Error as ParseError, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, InconsistentKeys};
+use x509_parser::parse_x509_certificate;
+use x509_parser::x509::X509Version;
+
+use super::dates::{ChainDates, OutOfDate};
+use crate::pem::{self, PemError};
 
 /// An error in loading a certificate or its key. Messages never contain key material.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// A file can't be read.
-    #[error("can't read {}: {source}", path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The I/O error.
-        source: io::Error,
-    },
+    /// A file can't be read, or its parts are joined without a line break.
+    #[error(transparent)]
+    File(#[from] PemError),
     /// The certificate file contains no PEM certificate.
     #[error("no certificate in {}: expected PEM", .0.display())]
     NoCertificate(PathBuf),
     /// A certificate can't be parsed.
     #[error("a certificate in {} can't be parsed", .0.display())]
     BadCertificate(PathBuf),
+    /// The server's own certificate is not of X.509 version 3.
+    #[error(
+        "the server's certificate in {} is of X.509 version {version}, which can't name its hosts: \
+         issue one of version 3, with a subjectAltName",
+        path.display()
+    )]
+    OldVersion {
+        /// The certificate's file.
+        path: PathBuf,
+        /// The version, counted from 1.
+        version: u32,
+    },
+    /// The certificate would replace a valid one, but it or its issuer has expired or is not valid yet.
+    #[error("{}: {problem}", path.display())]
+    OutOfDate {
+        /// The certificate's file.
+        path: PathBuf,
+        /// The certificate in that file, and its date.
+        problem: Box<OutOfDate>,
+    },
     /// The key file contains no unencrypted PEM private key.
     #[error("no private key in {}: expected unencrypted PEM", .0.display())]
     NoKey(PathBuf),
@@ -43,18 +63,17 @@ pub enum CertificateError {
     },
 }
 
-/// The raw contents of the certificate file and the key file.
+/// The contents of the certificate file and the key file.
 pub(super) struct PemFiles {
     pub certificate: Vec<u8>,
     pub key: Vec<u8>,
 }
 
-/// Reads a PEM file.
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, CertificateError> {
-    std::fs::read(path).map_err(|source| CertificateError::Unreadable {
-        path: path.to_owned(),
-        source,
-    })
+/// A certificate chain with its key, ready for handshakes.
+#[derive(Debug)]
+pub(super) struct ServerCertificate {
+    pub certified_key: Arc<CertifiedKey>,
+    pub dates: ChainDates,
 }
 
 /// Reads the certificate file and the key file.
@@ -63,8 +82,8 @@ pub(super) fn read_files(
     key_path: &Path,
 ) -> Result<PemFiles, CertificateError> {
     Ok(PemFiles {
-        certificate: read_file(certificate_path)?,
-        key: read_file(key_path)?,
+        certificate: pem::read(certificate_path)?,
+        key: pem::read(key_path)?,
     })
 }
 
@@ -74,32 +93,52 @@ pub(super) fn parse(
     certificate_path: &Path,
     key_path: &Path,
     provider: &CryptoProvider,
-) -> Result<CertifiedKey, CertificateError> {
+) -> Result<ServerCertificate, CertificateError> {
     let chain = parse_chain(&contents.certificate, certificate_path)?;
+    let dates = check_chain(&chain, certificate_path)?;
     let private_key =
         PrivateKeyDer::from_pem_slice(&contents.key).map_err(|error| match error {
-            pem::Error::NoItemsFound => CertificateError::NoKey(key_path.to_owned()),
+            ParseError::NoItemsFound => CertificateError::NoKey(key_path.to_owned()),
             _ => CertificateError::BadKey(key_path.to_owned()),
         })?;
-    CertifiedKey::from_der(chain, private_key, provider).map_err(|error| match error {
-        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => CertificateError::Mismatch {
-            certificate: certificate_path.to_owned(),
-            key: key_path.to_owned(),
-        },
-        _ => CertificateError::BadKey(key_path.to_owned()),
+    let certified_key =
+        CertifiedKey::from_der(chain, private_key, provider).map_err(|error| match error {
+            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => CertificateError::Mismatch {
+                certificate: certificate_path.to_owned(),
+                key: key_path.to_owned(),
+            },
+            _ => CertificateError::BadKey(key_path.to_owned()),
+        })?;
+    Ok(ServerCertificate {
+        certified_key: Arc::new(certified_key),
+        dates,
     })
 }
 
 fn parse_chain(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-    let bad_certificate = || CertificateError::BadCertificate(path.to_owned());
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem)
+    CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
-        .map_err(|_| bad_certificate())?;
-    if chain.is_empty() {
+        .map_err(|_| CertificateError::BadCertificate(path.to_owned()))
+}
+
+/// Checks that `chain` can be served, and returns its dates.
+fn check_chain(chain: &[CertificateDer<'_>], path: &Path) -> Result<ChainDates, CertificateError> {
+    let bad_certificate = || CertificateError::BadCertificate(path.to_owned());
+    let mut parsed = Vec::new();
+    for der in chain {
+        let (_, certificate) = parse_x509_certificate(der).map_err(|_| bad_certificate())?;
+        parsed.push(certificate);
+    }
+    let Some(own) = parsed.first() else {
         return Err(CertificateError::NoCertificate(path.to_owned()));
+    };
+    if own.version() != X509Version::V3 {
+        return Err(CertificateError::OldVersion {
+            path: path.to_owned(),
+            version: own.version().0.saturating_add(1),
+        });
     }
-    for certificate in &chain {
-        ParsedCertificate::try_from(certificate).map_err(|_| bad_certificate())?;
-    }
-    Ok(chain)
+    // rustls has stricter rules, but reads only the server's own certificate.
+    ParsedCertificate::try_from(&chain[0]).map_err(|_| bad_certificate())?;
+    Ok(ChainDates::of(&parsed))
 }

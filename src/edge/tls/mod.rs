@@ -3,6 +3,7 @@
 mod acceptor;
 mod certificate;
 mod client_auth;
+mod dates;
 mod reload;
 mod self_signed;
 
@@ -65,14 +66,19 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Loads a certificate and its key from PEM files.
+    /// Loads a certificate and its key from PEM files. `expiry` is kept at the time when the certificate in use
+    /// expires, in Unix seconds.
     ///
     /// # Errors
     /// Fails if a file can't be read or its contents are not usable.
-    pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
+    pub fn from_files(certificate: &Path, key: &Path, expiry: Gauge) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let watcher =
-            CertificateFiles::load(certificate.into(), key.into(), Arc::clone(&provider))?;
+        let watcher = CertificateFiles::load(
+            certificate.into(),
+            key.into(),
+            Arc::clone(&provider),
+            expiry,
+        )?;
         let acceptor = Acceptor::new(watcher.target().resolver.clone(), provider)?;
         Ok(Self {
             acceptor,
@@ -83,15 +89,19 @@ impl Tls {
 
     /// Uses a self-signed certificate for localhost and the hosts of `public_urls`. If `directory` is given,
     /// the certificate is saved there and reused at later starts, unless the hosts have changed or it is
-    /// about to expire.
+    /// about to expire. `expiry` is set to the time when it expires, in Unix seconds.
     ///
     /// # Errors
     /// Fails if the certificate can't be generated or saved.
-    pub fn self_signed(directory: Option<&Path>, public_urls: &[Url]) -> Result<Self, TlsError> {
+    pub fn self_signed(
+        directory: Option<&Path>,
+        public_urls: &[Url],
+        expiry: Gauge,
+    ) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let certificate =
             self_signed::load_or_generate(directory, public_urls, SystemTime::now(), &provider)?;
-        let acceptor = Acceptor::new(CertificateResolver::new(certificate), provider)?;
+        let acceptor = Acceptor::new(CertificateResolver::new(certificate, expiry), provider)?;
         Ok(Self {
             acceptor,
             client_ca_watcher: None,
@@ -125,6 +135,12 @@ impl Tls {
             }
         }
         Ok(self)
+    }
+
+    /// Returns a warning if a certificate from the files has expired or is not valid yet.
+    pub fn warning(&self) -> Option<String> {
+        let files = self.certificate_watcher.as_ref()?.target();
+        files.resolver.warning()
     }
 
     /// Returns the acceptor, and a future that must be polled for changed files to be reloaded.

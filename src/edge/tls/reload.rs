@@ -4,26 +4,56 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-use super::certificate::{self, CertificateError, PemFiles};
+use super::certificate::{self, CertificateError, PemFiles, ServerCertificate};
 use crate::reload::{Reloadable, Watcher};
 
 /// Supplies the server certificate that new handshakes present.
 #[derive(Debug)]
-pub(super) struct CertificateResolver(RwLock<Arc<CertifiedKey>>);
+pub(super) struct CertificateResolver {
+    current: RwLock<ServerCertificate>,
+    /// The expiry of `current`, in Unix seconds.
+    expiry: Gauge,
+}
 
 impl CertificateResolver {
-    pub(super) fn new(certified_key: CertifiedKey) -> Arc<Self> {
-        Arc::new(Self(RwLock::new(Arc::new(certified_key))))
+    pub(super) fn new(certificate: ServerCertificate, expiry: Gauge) -> Arc<Self> {
+        expiry.set(certificate.dates.expiry_unix_seconds());
+        Arc::new(Self {
+            current: RwLock::new(certificate),
+            expiry,
+        })
+    }
+
+    fn replace(&self, certificate: ServerCertificate) {
+        let expiry_unix_seconds = certificate.dates.expiry_unix_seconds();
+        *self.current.write() = certificate;
+        self.expiry.set(expiry_unix_seconds);
+    }
+
+    fn is_valid(&self) -> bool {
+        self.current.read().dates.problem().is_none()
+    }
+
+    /// Returns a warning if a certificate of the chain has expired or is not valid yet.
+    pub(super) fn warning(&self) -> Option<String> {
+        self.current.read().dates.warning()
+    }
+
+    fn log_warning(&self) {
+        if let Some(warning) = self.warning() {
+            tracing::warn!("{warning}");
+        }
     }
 }
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0.read()))
+        Some(Arc::clone(&self.current.read().certified_key))
     }
 }
 
@@ -37,15 +67,18 @@ pub(super) struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// Loads the files, and returns the watcher that reloads them.
+    /// Loads the files, and returns the watcher that reloads them. A certificate that is out of date only causes
+    /// a warning, because there is no other to serve.
     pub(super) fn load(
         certificate_path: PathBuf,
         key_path: PathBuf,
         provider: Arc<CryptoProvider>,
+        expiry: Gauge,
     ) -> Result<Watcher<Self>, CertificateError> {
         let contents = certificate::read_files(&certificate_path, &key_path)?;
-        let certified_key = certificate::parse(&contents, &certificate_path, &key_path, &provider)?;
-        let resolver = CertificateResolver::new(certified_key);
+        let certificate = certificate::parse(&contents, &certificate_path, &key_path, &provider)?;
+        let resolver = CertificateResolver::new(certificate, expiry);
+        resolver.log_warning();
         Ok(Watcher::new(
             Self {
                 certificate_path,
@@ -77,13 +110,23 @@ impl Reloadable for CertificateFiles {
             resolver,
             provider,
         } = self;
-        let certified_key = certificate::parse(&contents, certificate_path, key_path, provider)?;
-        *resolver.0.write() = Arc::new(certified_key);
+        let certificate = certificate::parse(&contents, certificate_path, key_path, provider)?;
+        // The watcher tries refused files again at each poll, so an early certificate is used once it is valid.
+        if let Some(problem) = certificate.dates.problem()
+            && resolver.is_valid()
+        {
+            return Err(CertificateError::OutOfDate {
+                path: certificate_path.clone(),
+                problem: Box::new(problem),
+            });
+        }
+        resolver.replace(certificate);
         Ok(true)
     }
 
     fn log_applied(&self) {
         tracing::info!("TLS certificate reloaded");
+        self.resolver.log_warning();
     }
 
     fn log_refused(&self, error: &CertificateError) {
@@ -100,6 +143,7 @@ mod tests {
     use tokio_rustls::rustls::crypto::ring;
 
     use super::*;
+    use crate::pem::PemError;
     use crate::reload::Outcome;
 
     /// Returns a new certificate and its key, in PEM.
@@ -128,9 +172,9 @@ mod tests {
             }
             let [certificate, key] =
                 ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
+            let provider = Arc::new(ring::default_provider());
             let watcher =
-                CertificateFiles::load(certificate, key, Arc::new(ring::default_provider()))
-                    .unwrap();
+                CertificateFiles::load(certificate, key, provider, Gauge::default()).unwrap();
             Self { directory, watcher }
         }
 
@@ -139,7 +183,8 @@ mod tests {
         }
 
         fn current_certificate(&self) -> Vec<u8> {
-            self.watcher.target().resolver.0.read().cert[0].to_vec()
+            let current = self.watcher.target().resolver.current.read();
+            current.certified_key.cert[0].to_vec()
         }
     }
 
@@ -198,7 +243,7 @@ mod tests {
         assert!(matches!(fixture.watcher.poll(), Outcome::Unchanged));
         assert!(matches!(
             fixture.watcher.poll(),
-            Outcome::Refused(CertificateError::Unreadable { .. })
+            Outcome::Refused(CertificateError::File(PemError::Unreadable { .. }))
         ));
         assert_eq!(fixture.current_certificate(), original);
         let (certificate, key) = generate_pair();

@@ -9,12 +9,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::sign::CertifiedKey;
 use url::{Host, Url};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::TlsError;
-use super::certificate::{self, PemFiles};
+use super::certificate::{self, PemFiles, ServerCertificate};
 use crate::no_links;
 
 /// The file with the certificate and its private key. Only its owner can read it.
@@ -49,7 +48,7 @@ pub(super) fn load_or_generate(
     public_urls: &[Url],
     now: SystemTime,
     provider: &CryptoProvider,
-) -> Result<CertifiedKey, TlsError> {
+) -> Result<ServerCertificate, TlsError> {
     let names = subject_names(public_urls);
     let parse = |pem: &str, path: &Path| {
         let contents = PemFiles {
@@ -70,7 +69,7 @@ pub(super) fn load_or_generate(
     let read = |file: &Path| String::from_utf8(no_links::read(directory, file).ok()?).ok();
     let stored = read(&path).filter(|pem| is_reusable(pem, &names, now));
     let stored = stored.and_then(|pem| Some((parse(&pem, &path).ok()?, pem)));
-    let (certified_key, pem) = match stored {
+    let (server_certificate, pem) = match stored {
         Some(stored) => stored,
         None => {
             if path.exists() || certificate_path.exists() {
@@ -90,7 +89,7 @@ pub(super) fn load_or_generate(
         write_atomically(&certificate_path, certificate, 0o644)?;
     }
     tracing::info!(?names, certificate = %certificate_path.display(), "using a self-signed certificate, which clients must trust");
-    Ok(certified_key)
+    Ok(server_certificate)
 }
 
 /// Returns the host names and addresses that the certificate must cover.
@@ -224,14 +223,14 @@ mod tests {
         fn certificate_after(&self, public_urls: &[&str], days: u32) -> Vec<u8> {
             let urls: Vec<Url> = public_urls.iter().map(|url| url.parse().unwrap()).collect();
             let now = self.now + days * DAY;
-            let certified_key = load_or_generate(
+            let certificate = load_or_generate(
                 Some(self.directory.path()),
                 &urls,
                 now,
                 &ring::default_provider(),
             )
             .unwrap();
-            certified_key.cert[0].to_vec()
+            certificate.certified_key.cert[0].to_vec()
         }
 
         fn path(&self, name: &str) -> PathBuf {

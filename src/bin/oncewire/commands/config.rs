@@ -1,7 +1,6 @@
 //! `oncewire config`: checks and shows the configuration that `serve` would use.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use oncewire::config::{Config, FlatConfig, Store};
 use oncewire::gateway::{Gateway, Storage};
 use oncewire::store::MemoryStore;
 use oncewire::telemetry::LogFilter;
-use oncewire::traces;
+use oncewire::{pem, traces};
 
 use super::Cli;
 use super::serve::{self, ServeArgs};
@@ -82,19 +81,18 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
     ] {
         if config.store == Store::Nats
             && let Some(path) = path
-            && let Err(error) = File::open(path)
+            && let Err(error) = pem::read(path)
         {
-            let path = path.display();
-            return Err(Failure::Usage(format!("{key}: can't read {path}: {error}")));
+            return Err(Failure::Usage(format!("{key}: {error}")));
         }
     }
-    let warnings = serve::warnings(&config);
+    let mut warnings = serve::warnings(&config);
     // Check the trace settings, and build a gateway without starting it. This reads the files that a real
     // start reads, such as certificates. The gateway gets a memory store, so that the configured store is not
     // opened.
     traces::check(&config).map_err(usage_failure)?;
     let storage = Storage::new(Arc::new(MemoryStore::default()));
-    Gateway::new(
+    let gateway = Gateway::new(
         Config {
             store: Store::Memory,
             ..config
@@ -102,6 +100,7 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
         storage,
     )
     .map_err(usage_failure)?;
+    warnings.extend(gateway.certificate_warning());
     for warning in warnings {
         print(&format!("warning: {warning}"))?;
     }

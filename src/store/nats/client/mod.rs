@@ -10,3 +10,4 @@ pub mod router;
 pub mod space;
 pub mod standby;
 pub mod stream;
+mod tls;

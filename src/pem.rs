@@ -1,0 +1,65 @@
+//! Reads PEM files as OpenSSL does. The parser in rustls silently skips a certificate or key that follows a byte
+//! order mark, or that starts on the last line of the previous one.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use memchr::memmem;
+
+/// The byte order mark in UTF-8, which some editors on Windows put at the start of a file.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// An error in reading a PEM file. Messages never contain the file's contents.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    /// The file can't be read.
+    #[error("can't read {}: {source}", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The I/O error.
+        source: io::Error,
+    },
+    /// One line ends a certificate or key, and begins the next.
+    #[error(
+        "two certificates or keys in {} are joined without a line break: each -----BEGIN must start a line",
+        .0.display()
+    )]
+    Joined(PathBuf),
+}
+
+/// Returns the contents of a PEM file without byte order marks. Joined files can have several.
+///
+/// # Errors
+/// Fails if the file can't be read, or if two of its parts are joined without a line break.
+pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
+    let bytes = std::fs::read(path).map_err(|source| PemError::Unreadable {
+        path: path.to_owned(),
+        source,
+    })?;
+    let pem = without_byte_order_marks(&bytes);
+    let mut lines = pem.split(|byte| matches!(byte, b'\n' | b'\r'));
+    if lines.any(is_joined) {
+        return Err(PemError::Joined(path.to_owned()));
+    }
+    Ok(pem)
+}
+
+/// Returns true if the file can be read, and has a byte order mark anywhere.
+pub(crate) fn has_byte_order_mark(path: &Path) -> bool {
+    std::fs::read(path).is_ok_and(|bytes| memmem::find(&bytes, BYTE_ORDER_MARK).is_some())
+}
+
+fn without_byte_order_marks(mut bytes: &[u8]) -> Vec<u8> {
+    let mut kept = Vec::with_capacity(bytes.len());
+    while let Some(at) = memmem::find(bytes, BYTE_ORDER_MARK) {
+        kept.extend_from_slice(&bytes[..at]);
+        bytes = &bytes[at + BYTE_ORDER_MARK.len()..];
+    }
+    kept.extend_from_slice(bytes);
+    kept
+}
+
+fn is_joined(line: &[u8]) -> bool {
+    line.starts_with(b"-----END ") && memmem::find(line, b"-----BEGIN ").is_some()
+}

@@ -1,0 +1,318 @@
+//! Certificate files as operators have them: out of date, of version 1, with byte order marks, or badly joined.
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::*;
+use crate::support::{TlsClient, with_timeout};
+
+// `openssl ca` made these, because rcgen writes only version 3. The root issued both others, for the same key.
+const ROOT_V1: &str = include_str!("version-1/root-v1.pem");
+const SERVER_V1: &str = include_str!("version-1/server-v1.pem");
+const SERVER_V3: &str = include_str!("version-1/server-v3.pem");
+const SERVER_KEY: &str = include_str!("version-1/server-key.pem");
+
+const MARK: &str = "\u{feff}";
+const JOINED: &str = "are joined without a line break";
+
+/// The years on whose first day a certificate starts and ends.
+type Years = (i32, i32);
+const VALID: Years = (2020, 2200);
+const EXPIRED: Years = (2020, 2021);
+const FUTURE: Years = (2199, 2200);
+
+/// A name and a key, for which certificates can be issued.
+struct Party {
+    params: CertificateParams,
+    key: KeyPair,
+}
+
+impl Party {
+    fn server() -> Self {
+        let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, "server");
+        let key = KeyPair::generate().unwrap();
+        Self { params, key }
+    }
+
+    fn authority(name: &str) -> Self {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        Self { params, key }
+    }
+
+    /// Returns a certificate for `subject`, in PEM.
+    fn issue(&self, subject: &Self, (from, until): Years) -> String {
+        let mut params = subject.params.clone();
+        params.not_before = date_time_ymd(from, 1, 1);
+        params.not_after = date_time_ymd(until, 1, 1);
+        let issuer = Issuer::from_params(&self.params, &self.key);
+        params.signed_by(&subject.key, &issuer).unwrap().pem()
+    }
+}
+
+/// A server under an intermediate and a root, and a directory with its key and its configuration.
+struct Site {
+    root: Party,
+    intermediate: Party,
+    server: Party,
+    directory: TempDir,
+}
+
+impl Site {
+    fn new() -> Self {
+        let site = Self {
+            root: Party::authority("root"),
+            intermediate: Party::authority("intermediate"),
+            server: Party::server(),
+            directory: TempDir::new().unwrap(),
+        };
+        site.write("key.pem", &site.server.key.serialize_pem());
+        site.configure("");
+        site
+    }
+
+    fn configure(&self, more: &str) {
+        let config = format!(
+            "access_key = '{KEY}'\nmetrics = true\ntls_listen = '127.0.0.1:0'\n\
+             tls_cert = 'cert.pem'\ntls_key = 'key.pem'\n{more}"
+        );
+        self.write("oncewire.toml", &config);
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let unfinished = self.directory.path().join("unfinished");
+        std::fs::write(&unfinished, text).unwrap();
+        std::fs::rename(unfinished, self.directory.path().join(name)).unwrap();
+    }
+
+    fn chain(&self, server: Years, intermediate: Years) -> String {
+        self.intermediate.issue(&self.server, server)
+            + &self.root.issue(&self.intermediate, intermediate)
+    }
+
+    fn root_pem(&self) -> String {
+        self.root.issue(&self.root, VALID)
+    }
+
+    fn command(&self, words: &[&str]) -> Command {
+        let mut command = oncewire_in(self.directory.path(), words);
+        command.args(["--config", "oncewire.toml"]);
+        command
+    }
+
+    fn serve(&self) -> (RunningProcess, SocketAddr) {
+        let running = RunningProcess::start(&mut self.command(&["serve", "--store", "memory"]));
+        let (endpoint, _) = connection_string(&running.line());
+        let address = endpoint.strip_prefix("https://").unwrap().parse().unwrap();
+        (running, address)
+    }
+
+    /// Replaces the chain, and returns what the gateway logs about it.
+    fn renew(&self, running: &RunningProcess, chain: &str) -> String {
+        self.write("cert.pem", chain);
+        running.log_line_with(&["reload", "TLS certificate"])
+    }
+
+    /// Returns the output of a `config check` that succeeds.
+    fn check(&self) -> String {
+        let (code, stdout, stderr) = run_to_completion(&mut self.command(&["config", "check"]));
+        assert_eq!(code, 0, "{stderr}");
+        stdout
+    }
+
+    fn check_error(&self) -> String {
+        expect_usage_error(&mut self.command(&["config", "check"]))
+    }
+}
+
+/// Reads the metrics as a new client that trusts only `root`.
+async fn metrics(address: SocketAddr, root: &str) -> String {
+    let mut stream = TlsClient::new(root).connect(address).await.unwrap();
+    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+    stream.flush().await.unwrap();
+    let mut answer = String::new();
+    with_timeout(stream.read_to_string(&mut answer))
+        .await
+        .unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    answer
+}
+
+async fn expect_expiry(address: SocketAddr, root: &str, year: i32) {
+    let seconds = date_time_ymd(year, 1, 1).unix_timestamp();
+    let line = format!("\noncewire_tls_certificate_expiry_timestamp_seconds {seconds}\n");
+    let metrics = metrics(address, root).await;
+    assert!(metrics.contains(&line), "no {line} in {metrics}");
+}
+
+/// The years of the server's certificate and of the intermediate in chains that no client accepts, and the reason.
+const OUT_OF_DATE: [(Years, Years, &str); 4] = [
+    (
+        EXPIRED,
+        VALID,
+        "\"CN=server\" expired on Jan  1 00:00:00 2021",
+    ),
+    (
+        FUTURE,
+        VALID,
+        "\"CN=server\" is not valid before Jan  1 00:00:00 2199",
+    ),
+    (VALID, EXPIRED, "\"CN=intermediate\" expired on"),
+    (VALID, FUTURE, "\"CN=intermediate\" is not valid before"),
+];
+
+#[tokio::test]
+async fn a_chain_that_is_out_of_date_does_not_replace_a_valid_one() {
+    let site = Site::new();
+    site.write("cert.pem", &site.chain((2020, 2150), VALID));
+    let (running, address) = site.serve();
+    for (server, intermediate, reason) in OUT_OF_DATE {
+        let line = site.renew(&running, &site.chain(server, intermediate));
+        assert!(line.contains("the old one stays"), "{line}");
+        assert!(line.contains(reason), "{line}");
+        expect_expiry(address, &site.root_pem(), 2150).await;
+    }
+}
+
+#[tokio::test]
+async fn an_early_certificate_is_used_once_it_is_valid() {
+    let site = Site::new();
+    site.write("cert.pem", &site.chain((2020, 2150), VALID));
+    let (running, address) = site.serve();
+    let mut params = site.server.params.clone();
+    params.not_before = (SystemTime::now() + Duration::from_secs(6)).into();
+    params.not_after = date_time_ymd(2160, 1, 1);
+    let issuer = Issuer::from_params(&site.root.params, &site.root.key);
+    let early = params.signed_by(&site.server.key, &issuer).unwrap();
+    site.write("cert.pem", &early.pem());
+    running.log_line_with(&["TLS certificate reloaded"]);
+    expect_expiry(address, &site.root_pem(), 2160).await;
+}
+
+#[tokio::test]
+async fn a_start_and_a_check_warn_of_a_chain_that_is_out_of_date() {
+    let site = Site::new();
+    site.write("cert.pem", &site.chain(VALID, VALID));
+    assert_eq!(site.check(), "the configuration is valid\n");
+    for (server, intermediate, reason) in OUT_OF_DATE {
+        site.write("cert.pem", &site.chain(server, intermediate));
+        let output = site.check();
+        assert!(output.starts_with("warning: tls_cert: "), "{output}");
+        assert!(output.contains(reason), "{output}");
+        let (running, _) = site.serve();
+        running.log_line_with(&["WARN", reason, "clients will refuse it"]);
+    }
+}
+
+#[tokio::test]
+async fn an_expired_certificate_gives_way_to_any_other_and_the_gauge_follows() {
+    let site = Site::new();
+    site.write("cert.pem", &site.chain(EXPIRED, VALID));
+    let (running, address) = site.serve();
+    let line = site.renew(&running, &site.chain(FUTURE, VALID));
+    assert!(line.contains("reloaded"), "{line}");
+    running.log_line_with(&["WARN", "is not valid before"]);
+    site.renew(&running, &site.chain(VALID, (2020, 2140)));
+    expect_expiry(address, &site.root_pem(), 2140).await;
+}
+
+#[tokio::test]
+async fn an_expired_certificate_that_clients_do_not_need_is_accepted() {
+    let site = Site::new();
+    site.write("cert.pem", &site.chain((2020, 2150), VALID));
+    let (running, address) = site.serve();
+    let cross_signed_root = Party::authority("old root").issue(&site.root, EXPIRED);
+    let old_root_copy = site.root.issue(&site.root, EXPIRED);
+    for chain in [
+        site.chain(VALID, VALID) + &cross_signed_root,
+        site.chain(VALID, EXPIRED) + &site.root.issue(&site.intermediate, VALID),
+        site.root.issue(&site.server, VALID) + &old_root_copy,
+    ] {
+        let line = site.renew(&running, &chain);
+        assert!(line.contains("reloaded"), "{line}");
+        expect_expiry(address, &site.root_pem(), VALID.1).await;
+        assert!(site.check().contains("harmless only if"));
+    }
+}
+
+#[tokio::test]
+async fn a_root_of_version_1_works() {
+    let site = Site::new();
+    site.write("key.pem", SERVER_KEY);
+    site.write("cert.pem", &format!("{SERVER_V3}{ROOT_V1}"));
+    let (_running, address) = site.serve();
+    metrics(address, ROOT_V1).await;
+}
+
+#[test]
+fn a_server_certificate_of_version_1_is_refused_with_that_reason() {
+    let site = Site::new();
+    site.write("key.pem", SERVER_KEY);
+    site.write("cert.pem", SERVER_V1);
+    let message = site.check_error();
+    assert!(
+        message.contains("cert.pem is of X.509 version 1"),
+        "{message}"
+    );
+}
+
+#[tokio::test]
+async fn byte_order_marks_are_ignored_also_between_joined_files() {
+    let site = Site::new();
+    let marked = |pem: &str| pem.replace("-----BEGIN", &format!("{MARK}-----BEGIN"));
+    site.write("cert.pem", &marked(&site.chain(VALID, VALID)));
+    site.write("key.pem", &marked(&site.server.key.serialize_pem()));
+    site.write("ca.pem", &marked(&site.root_pem()));
+    site.configure("tls_client_certificates = 'optional'\ntls_client_ca = 'ca.pem'");
+    let (_running, address) = site.serve();
+    metrics(address, &site.root_pem()).await;
+}
+
+#[test]
+fn the_authorities_in_ssl_cert_file_are_read_like_other_files() {
+    let site = Site::new();
+    site.write("cert.pem", &site.chain(VALID, VALID));
+    site.configure(
+        "[[event_handlers]]\nurl_template = 'https://localhost/'\nuser_event_pattern = '*'",
+    );
+    let mut check = site.command(&["config", "check"]);
+    check.env("SSL_CERT_FILE", "ca.pem");
+    let root = site.root_pem();
+
+    site.write("ca.pem", &format!("{MARK}{root}"));
+    let (code, _, stderr) = run_to_completion(&mut check);
+    assert_eq!(code, 0, "{stderr}");
+
+    site.write("ca.pem", &format!("{}{root}", root.trim_end()));
+    let message = expect_usage_error(&mut check);
+    assert!(message.contains(&format!("ca.pem {JOINED}")), "{message}");
+}
+
+#[test]
+fn files_that_are_joined_without_a_line_break_are_refused_with_that_reason() {
+    let site = Site::new();
+    let chain = site.chain(VALID, VALID);
+    let joined = |between| chain.replace("\n-----BEGIN", &format!("{between}-----BEGIN"));
+    for between in ["", " ", MARK] {
+        site.write("cert.pem", &joined(between));
+        let message = site.check_error();
+        assert!(message.contains(&format!("cert.pem {JOINED}")), "{message}");
+    }
+
+    site.write("cert.pem", &chain);
+    site.write("ca.pem", &joined(""));
+    for settings in [
+        "tls_client_certificates = 'optional'\ntls_client_ca = 'ca.pem'",
+        "store = 'nats'\nnode_name = 'a'\nnats_urls = ['tls://localhost:1']\n\
+         nats_tls_ca = 'ca.pem'\nallow_unchecked_sync = true",
+    ] {
+        site.configure(settings);
+        let message = site.check_error();
+        assert!(message.contains(&format!("ca.pem {JOINED}")), "{message}");
+    }
+}
