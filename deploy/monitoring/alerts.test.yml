@@ -234,3 +234,28 @@ tests:
       - eval_time: 135m
         expr: *firing
         exp_samples: []
+
+  - name: a certificate warns from 7 days before its expiry until it is renewed, and a gateway without TLS never does
+    interval: 1m
+    input_series:
+      # It expires 7 days and 1 hour after the start, and is renewed after 2 hours.
+      - series: oncewire_tls_certificate_expiry_timestamp_seconds{instance="renewed"}
+        values: 608400x120 7776000x20
+      - series: oncewire_tls_certificate_expiry_timestamp_seconds{instance="expired"}
+        values: 1x140
+      - series: oncewire_tls_certificate_expiry_timestamp_seconds{instance="plain"}
+        values: 0x140
+    promql_expr_test:
+      - eval_time: 55m
+        expr: &expiring count by (instance) (ALERTS{alertstate="firing",alertname="OncewireCertificateExpiring"})
+        exp_samples:
+          - { labels: '{instance="expired"}', value: 1 }
+      - eval_time: 70m
+        expr: *expiring
+        exp_samples:
+          - { labels: '{instance="expired"}', value: 1 }
+          - { labels: '{instance="renewed"}', value: 1 }
+      - eval_time: 130m
+        expr: *expiring
+        exp_samples:
+          - { labels: '{instance="expired"}', value: 1 }

@@ -236,7 +236,16 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The gateway refuses a changed configuration, secret or TLS file
-          description: It goes on with the old one, takes no new key or handler, and would fail to start. Its log has the reason, after "can't reload".
+          description: It goes on with the old one, takes no new key or handler, and a start would fail or serve a certificate that is out of date. Its log has the reason, after "can't reload".
+
+      - alert: OncewireCertificateExpiring
+        # Set this below the time that is left when you renew. The gauge is 0 on a gateway without TLS.
+        expr: (oncewire_tls_certificate_expiry_timestamp_seconds > 0) - time() < 7 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The TLS certificate expires within 7 days, or has expired
+          description: Clients can't connect once it has expired. Renew tls_cert with its intermediate, or restart a gateway that has tls_self_signed.
 
       - alert: OncewireIssuerUnreachable
         expr: increase(oncewire_issuer_key_fetches_total{result="failure"}[10m]) > 0

@@ -8,6 +8,7 @@ import { mkdir, rm, writeFile } from "node:fs/promises";
 import http from "node:http";
 import { test } from "node:test";
 
+import { certificate } from "../../support/js/certificates.js";
 import { ACCESS_KEY } from "../../support/js/gateway.js";
 import { JsonClient, refusal } from "../../support/js/json_client.js";
 import { binary, repositoryFile } from "../../support/js/processes.js";
@@ -454,6 +455,16 @@ const TROUBLES = {
     return [gateway, { ReloadRefused() {} }];
   },
 
+  // The certificate is valid for two days.
+  async forgottenRenewal(t) {
+    const { file, keyFile } = certificate("gateway", { usage: "serverAuth" });
+    const tls = `tls_listen = "${ownAddress()}:31443"\ntls_cert = "${file}"\ntls_key = "${keyFile}"`;
+    return [
+      await startGateway(t, `store = "memory"\n${tls}`),
+      { CertificateExpiring() {} },
+    ];
+  },
+
   async crash(t) {
     const gateway = await startGateway(t, 'store = "memory"');
     return [gateway, { Down: () => gateway.daemon.stop("SIGKILL") }];
@@ -648,7 +659,7 @@ test(
 );
 
 test(
-  "the alerts of subscriptions fire early, and only then",
+  "the alerts of subscriptions and certificates fire early, and only then",
   needs("promtool"),
   async () => {
     await run("promtool", [
