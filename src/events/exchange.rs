@@ -22,6 +22,9 @@ pub(super) enum ExchangeError {
     /// The handler has not given permission to send events (abuse protection).
     #[error("the event handler does not allow requests from this gateway")]
     NotAllowed,
+    /// The handler has answered the request for that permission with 404.
+    #[error("the event handler's validation got 404")]
+    NoRoute,
     /// No valid URL can be built for the event.
     #[error("the event's URL is too long")]
     BadUrl,
@@ -52,7 +55,7 @@ impl ExchangeError {
     /// Returns the metric label for this failure.
     pub(super) fn label(&self) -> EventFailure {
         match self {
-            Self::NotAllowed => EventFailure::NotAllowed,
+            Self::NotAllowed | Self::NoRoute => EventFailure::NotAllowed,
             Self::OutOfMemory(_) => EventFailure::Busy,
             Self::TimedOut(_) => EventFailure::TimedOut,
             Self::Network(_) => EventFailure::Network,

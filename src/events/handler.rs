@@ -18,7 +18,7 @@ use super::request::{Event, EventKind, REQUEST_ORIGIN, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
-use crate::engine::EventError;
+use crate::engine::{EventError, wall_clock};
 use crate::http::HttpClient;
 use crate::telemetry::EventFailure;
 use crate::traces::SpanIds;
@@ -30,6 +30,9 @@ const VALIDATION_EVENT: &str = "validate";
 const CONNECTED_IN_FLIGHT_MAX: usize = 128;
 /// The capacity of one handler's pool of `connected` notifications that are waiting or in flight.
 const CONNECTED_PENDING_MAX: usize = 10_000;
+/// The age after which a 404 to the validation ends a notification, in milliseconds. A younger one may have met a
+/// deployment.
+const NO_ROUTE_AGE_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// The log message for a failed event.
 pub(super) const CALL_FAILED: &str = "an event handler call failed";
@@ -225,7 +228,8 @@ impl Handler {
             }
             Err(failure) => {
                 self.report_failure(event.kind.name(), failure.label(), &failure);
-                failure.is_permanent()
+                let is_old = wall_clock() > event.time.plus_ms(NO_ROUTE_AGE_MAX_MS);
+                failure.is_permanent() || (is_old && matches!(failure, ExchangeError::NoRoute))
             }
         }
     }
@@ -268,10 +272,9 @@ impl Handler {
         let jars = &self.context.jars;
         let delivery = async {
             let origin = match &self.validator {
-                Some(validator) => validator.allowed_origin().await,
-                None => Some(self.context.origin.clone()),
+                Some(validator) => validator.allowed_origin().await?,
+                None => self.context.origin.clone(),
             };
-            let origin = origin.ok_or(ExchangeError::NotAllowed)?;
             let send = || {
                 self.attempt(
                     event,

@@ -52,6 +52,16 @@ enum ValidationError {
     Failed(#[from] ExchangeError),
 }
 
+impl ValidationError {
+    fn verdict(&self) -> Verdict {
+        match self {
+            Self::Failed(ExchangeError::TimedOut(_)) => Verdict::Unanswered,
+            Self::InvalidStatusCode(StatusCode::NOT_FOUND) => Verdict::NoRoute,
+            _ => Verdict::Refused,
+        }
+    }
+}
+
 /// The validation request for one handler.
 pub(super) struct ValidationRequest {
     pub client: HttpClient,
@@ -77,7 +87,10 @@ impl ValidationRequest {
                 let throttles = &request.context.validation_throttles;
                 let started_at = Instant::now();
                 let outcome = request.validate().await;
-                let is_unanswered = matches!(outcome, Err(ValidationError::Failed(ExchangeError::TimedOut(_))));
+                let verdict = match &outcome {
+                    Ok((_, origin)) => Verdict::Allowed(origin.clone()),
+                    Err(error) => error.verdict(),
+                };
                 // Azure Functions refuses an unknown origin with a bare 400, so each failure names it.
                 let origin = request.origin();
                 let outcome =
@@ -95,11 +108,7 @@ impl ValidationRequest {
                         tracing::debug!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}")
                     }
                 }
-                match outcome {
-                    Ok((_, origin)) => Verdict::Allowed(origin),
-                    Err(_) if is_unanswered => Verdict::Unanswered,
-                    Err(_) => Verdict::Refused,
-                }
+                verdict
             }
             .boxed()
         })
@@ -190,8 +199,10 @@ type Validation = BoxFuture<'static, Verdict>;
 enum Verdict {
     /// The handler allows events with this origin.
     Allowed(HeaderValue),
-    /// The handler allows no events, or the request has failed for another reason than a timeout.
+    /// The handler allows no events, or the request has failed for another reason than those below.
     Refused,
+    /// The response has the status 404.
+    NoRoute,
     /// The request has timed out. An earlier permission stays valid, because the request may only have waited behind
     /// the events of a busy handler.
     Unanswered,
@@ -217,7 +228,17 @@ struct State {
 #[derive(Clone)]
 enum Outcome {
     Allowed { since: Instant, origin: HeaderValue },
-    Refused { until: Instant },
+    Refused { until: Instant, is_no_route: bool },
+}
+
+impl Outcome {
+    fn into_origin(self) -> Result<HeaderValue, ExchangeError> {
+        match self {
+            Self::Allowed { origin, .. } => Ok(origin),
+            Self::Refused { is_no_route, .. } if is_no_route => Err(ExchangeError::NoRoute),
+            Self::Refused { .. } => Err(ExchangeError::NotAllowed),
+        }
+    }
 }
 
 impl Validator {
@@ -229,15 +250,15 @@ impl Validator {
         }
     }
 
-    /// Returns the `WebHook-Request-Origin` for an event, or `None` if the handler may get no event. That depends on
+    /// Returns the `WebHook-Request-Origin` for an event, or an error if the handler may get no event. That depends on
     /// the last completed validation. One that times out after a success counts as another success.
     ///
     /// * It succeeded: returns its origin at once. If that was at least `VALIDATION_TTL` ago, also starts a new
     ///   validation in the background, unless one is in flight.
-    /// * It failed, and the backoff has not ended: returns `None` at once.
+    /// * It failed, and the backoff has not ended: fails at once.
     /// * It failed and the backoff has ended, or there has been none: waits for the result of the validation
     ///   in flight, starting one if necessary.
-    pub(super) async fn allowed_origin(&self) -> Option<HeaderValue> {
+    pub(super) async fn allowed_origin(&self) -> Result<HeaderValue, ExchangeError> {
         let mut result_rx = {
             let mut state = self.state.lock();
             let now = Instant::now();
@@ -246,18 +267,18 @@ impl Validator {
                     if now.duration_since(since) >= VALIDATION_TTL {
                         self.join_or_start(&mut state);
                     }
-                    return Some(origin);
+                    return Ok(origin);
                 }
-                Some(Outcome::Refused { until }) if now < until => return None,
+                Some(refused @ Outcome::Refused { until, .. }) if now < until => {
+                    return refused.into_origin();
+                }
                 Some(Outcome::Refused { .. }) | None => self.join_or_start(&mut state),
             }
         };
         // The sender is dropped without a result only if its task panics or the runtime shuts down.
-        let outcome = result_rx.wait_for(Option::is_some).await.ok()?.clone();
-        match outcome? {
-            Outcome::Allowed { origin, .. } => Some(origin),
-            Outcome::Refused { .. } => None,
-        }
+        let result = result_rx.wait_for(Option::is_some).await.ok();
+        let outcome = result.and_then(|outcome| outcome.clone());
+        outcome.ok_or(ExchangeError::NotAllowed)?.into_origin()
     }
 
     /// Returns a receiver for the result of the validation in flight, and starts one if there is none. The
@@ -284,6 +305,7 @@ impl State {
     fn record_outcome(&mut self, verdict: Verdict) {
         let now = Instant::now();
         self.in_flight = None;
+        let is_no_route = matches!(verdict, Verdict::NoRoute);
         let origin = match (verdict, self.last_outcome.take()) {
             (Verdict::Allowed(origin), _)
             | (Verdict::Unanswered, Some(Outcome::Allowed { origin, .. })) => Some(origin),
@@ -295,7 +317,7 @@ impl State {
         } else {
             self.backoff_seconds = (self.backoff_seconds * 2).clamp(1, BACKOFF_SECONDS_MAX);
             let until = now + Duration::from_secs(self.backoff_seconds);
-            self.last_outcome = Some(Outcome::Refused { until });
+            self.last_outcome = Some(Outcome::Refused { until, is_no_route });
         }
     }
 }
@@ -351,7 +373,7 @@ mod tests {
         async fn event(&self) -> (bool, u128) {
             let start = Instant::now();
             (
-                self.validator.allowed_origin().await.is_some(),
+                self.validator.allowed_origin().await.is_ok(),
                 start.elapsed().as_millis(),
             )
         }
