@@ -2,7 +2,7 @@
 //! by size.
 //!
 //! A pass visits every hub, soon after the gateway's start and then periodically. A record can also request an erasure of its
-//! hub. Only the hub's leader erases, in these steps:
+//! hub: see [`Hub::erasure_requests`]. Only the hub's leader erases, in these steps:
 //!
 //! 1. Look for anything to erase. If there is nothing, write nothing, and leave a closed hub closed.
 //! 2. Seal the log, so that a trim can discard all records so far.

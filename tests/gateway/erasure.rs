@@ -7,8 +7,10 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use axum::http::{HeaderMap, Method, StatusCode};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join_all;
@@ -21,11 +23,12 @@ use oncewire_protocol::wire::{GroupName, HubName, Metadata, Payload};
 use oncewire_soak::Request;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::net::TcpListener;
 use tokio::process::Command;
 
 use crate::support::{
     ACCESS_KEY, BINARY, Connector, GatewayProcess, HUB, JSON, LogCapture, RELIABLE, Socket, Store,
-    Token, join, message, patient, publish, signed_at, wait_until, with_timeout,
+    Token, join, message, now_unix_seconds, patient, publish, signed_at, wait_until, with_timeout,
 };
 
 /// Values of `ONCEWIRE_TEST_ERASURE_MS`.
@@ -87,18 +90,22 @@ impl Site {
 
     /// Kills the gateways, and starts new ones.
     async fn restart(&mut self, pass_times: &str) {
+        self.restart_with(&[("ONCEWIRE_TEST_ERASURE_MS", pass_times)])
+            .await;
+    }
+
+    async fn restart_with(&mut self, variables: &[(&str, &str)]) {
         for mut gateway in self.gateways.drain(..) {
             gateway.child.kill().unwrap();
         }
         let config = format!("--config={}", self.path("oncewire.toml").display());
-        let variables = [("ONCEWIRE_TEST_ERASURE_MS", pass_times)];
         if self.nats.is_none() {
-            let gateway = GatewayProcess::start_on_with_env("disk", &variables, &[&config]).await;
+            let gateway = GatewayProcess::start_on_with_env("disk", variables, &[&config]).await;
             return self.gateways.push(gateway);
         }
         for name in ["--node-name=a", "--node-name=b"] {
             let arguments = [config.as_str(), name];
-            let gateway = GatewayProcess::start_on_with_env("nats", &variables, &arguments).await;
+            let gateway = GatewayProcess::start_on_with_env("nats", variables, &arguments).await;
             self.gateways.push(gateway);
         }
     }
@@ -128,6 +135,12 @@ impl Site {
 
     async fn send(&self, group: &str, text: &str) {
         self.send_in(HUB, group, text).await;
+    }
+
+    async fn empty(&self) {
+        let target = format!("/api/hubs/{HUB}/:empty");
+        let response = signed_at(self.address(), "POST", &target).send().await;
+        assert_eq!(response.status, 204);
     }
 
     /// Creates a hub, with a message in its history. A message that nobody would get creates none.
@@ -375,9 +388,7 @@ async fn an_emptied_hub_is_erased_at_once(store: Store) {
     let connector = Connector::new(site.gateways[0].address);
     let _first = connector.session(JSON, &Token::user("GONE-first")).await;
     let _socket = store_everything(&site).await;
-    let target = format!("/api/hubs/{HUB}/:empty");
-    let response = signed_at(site.address(), "POST", &target).send().await;
-    assert_eq!(response.status, 204);
+    site.empty().await;
     site.send("nobody", "LATER-retained").await;
 
     site.wait_until_erased("GONE").await;
@@ -397,6 +408,114 @@ async fn an_emptied_hub_leaves_the_disk_at_once_despite_log_retention() {
 #[ignore = "needs nats-server"]
 async fn an_emptied_hub_leaves_nats_at_once_despite_log_retention() {
     an_emptied_hub_is_erased_at_once(Store::Nats).await;
+}
+
+/// An event handler that gives each session a state, and whose validation can be made to fail.
+#[derive(Default)]
+struct Handler {
+    /// The status of all responses, or 0 if the handler works.
+    failure: AtomicU16,
+    /// The number of validations that have failed.
+    refusals: AtomicUsize,
+    /// The number of events besides `connect` that it has accepted.
+    notifications: AtomicUsize,
+}
+
+const DISCONNECTED: &str = "system_events = ['connect', 'disconnected']";
+const LEFT: &str =
+    "system_events = ['connect']\ngroup_presence_events = ['left']\ngroup_presence_groups = '**'";
+
+impl Handler {
+    /// Returns the handler, and a site whose emptied hub has one notification that waits for it.
+    async fn with_emptied_site(store: Store, events: &str) -> (Arc<Self>, Site) {
+        let handler = Arc::new(Self::default());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let serving = Arc::clone(&handler);
+        let respond = move |method, headers, _body: String| {
+            std::future::ready(serving.respond(&method, &headers))
+        };
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+
+        let settings =
+            format!("[[hubs.chat.event_handlers]]\nurl_template = 'http://{address}/'\n{events}");
+        let site = Site::start(store, &settings, NEVER).await;
+        let mut socket = site.session(RELIABLE, "GONE-user").await;
+        socket.request_ok(join("GONE-group", 1)).await;
+        site.send("room.first", "TICK-tock").await;
+        handler.failure.store(503, Ordering::SeqCst);
+        site.empty().await;
+        site.wait_until_erased("TICK").await;
+        for kind in ["user", "state"] {
+            assert!(has_marker(&site.stored(), "GONE", kind), "{kind}");
+        }
+        (handler, site)
+    }
+
+    fn respond(&self, method: &Method, headers: &HeaderMap) -> (StatusCode, HeaderMap) {
+        let mut response = HeaderMap::new();
+        if let Ok(status) = StatusCode::from_u16(self.failure.load(Ordering::SeqCst)) {
+            self.refusals
+                .fetch_add(usize::from(method == Method::OPTIONS), Ordering::SeqCst);
+            return (status, response);
+        }
+        if method == Method::OPTIONS {
+            response.insert("webhook-allowed-origin", "*".parse().unwrap());
+        } else if headers["ce-eventname"] == "connect" {
+            response.insert("ce-connectionstate", "GONE-state".parse().unwrap());
+        } else {
+            self.notifications.fetch_add(1, Ordering::SeqCst);
+        }
+        (StatusCode::NO_CONTENT, response)
+    }
+
+    /// Restarts the site `minutes` in the future, where each request to the handler gets `status`.
+    async fn fail_after(&self, site: &mut Site, minutes: i64, status: u16) {
+        site.gateways.clear();
+        self.failure.store(status, Ordering::SeqCst);
+        self.refusals.store(0, Ordering::SeqCst);
+        let clock = (now_unix_seconds() + 60 * minutes).to_string();
+        let variables = [
+            ("ONCEWIRE_TEST_ERASURE_MS", NEVER),
+            ("ONCEWIRE_TEST_CLOCK_SECONDS", clock.as_str()),
+        ];
+        site.restart_with(&variables).await;
+    }
+}
+
+async fn a_notification_that_outlives_the_emptying_is_erased_once_it_is_delivered(store: Store) {
+    for (events, has_restart) in [(DISCONNECTED, false), (DISCONNECTED, true), (LEFT, true)] {
+        let (handler, mut site) = Handler::with_emptied_site(store, events).await;
+        if has_restart {
+            site.restart(NEVER).await;
+        }
+        handler.failure.store(0, Ordering::SeqCst);
+        site.wait_until_erased("GONE").await;
+        assert!(handler.notifications.load(Ordering::SeqCst) > 0);
+    }
+}
+
+#[tokio::test]
+async fn a_delivered_notification_of_an_emptied_hub_leaves_the_disk() {
+    a_notification_that_outlives_the_emptying_is_erased_once_it_is_delivered(Store::Disk).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_delivered_notification_of_an_emptied_hub_leaves_nats() {
+    a_notification_that_outlives_the_emptying_is_erased_once_it_is_delivered(Store::Nats).await;
+}
+
+#[tokio::test]
+async fn only_a_404_to_the_validation_ends_a_notification_and_only_after_an_hour() {
+    let (handler, mut site) = Handler::with_emptied_site(Store::Disk, DISCONNECTED).await;
+    for (minutes, status) in [(50, 404), (61, 403)] {
+        handler.fail_after(&mut site, minutes, status).await;
+        // Only a notification that still waits causes a second validation.
+        wait_until(async || handler.refusals.load(Ordering::SeqCst) >= 2).await;
+    }
+    handler.fail_after(&mut site, 62, 404).await;
+    site.wait_until_erased("GONE").await;
 }
 
 /// Stops a server, lets `meanwhile` change it, and starts it. Returns once all replicas are current.

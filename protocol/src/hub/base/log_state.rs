@@ -21,6 +21,8 @@ pub struct LogState {
     pub erasure_requests: u64,
     /// The offset of the last record that has emptied the hub since this state was created or restored.
     pub emptied_at: Option<Offset>,
+    /// The fold's time when the hub was last emptied, if it has ever been.
+    pub emptied_time: Option<Time>,
     /// The fold's time.
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
@@ -45,6 +47,7 @@ impl LogState {
             changes: 0,
             erasure_requests: 0,
             emptied_at: None,
+            emptied_time: stored.emptied_time,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
             appends: AppendDedup::restore(&stored.proposers),
@@ -53,6 +56,7 @@ impl LogState {
 
     pub fn save(&self, checkpoint: &mut HubCheckpoint) {
         checkpoint.time = self.time;
+        checkpoint.emptied_time = self.emptied_time;
         checkpoint.nodes = self.nodes.to_checkpoint();
         checkpoint.resignation = self.nodes.resignation();
         checkpoint.proposers = self.appends.to_checkpoint();

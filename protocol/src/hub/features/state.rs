@@ -270,7 +270,13 @@ impl HubState {
     /// [`Self::erasure_requests`] rise.
     pub(super) fn on_emptied(&mut self, offset: Offset) {
         self.log.emptied_at = Some(offset);
+        self.log.emptied_time = Some(self.log.time);
         self.log.erasure_requests += 1;
+    }
+
+    /// Returns true if the hub has been emptied at the fold's time `time`, or later.
+    pub(super) fn is_emptied_since(&self, time: Time) -> bool {
+        self.log.emptied_time >= Some(time)
     }
 
     /// Returns the offset of the last record that has emptied the hub since the restore.

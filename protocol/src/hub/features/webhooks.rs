@@ -9,7 +9,8 @@
 //!
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
-//! it as complete: it needs no further attempt.
+//! it as complete: it needs no further attempt. It outlives even the emptying of its hub, and the erasure that follows. So
+//! the removal of such a notification requests another erasure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,6 +77,8 @@ pub struct Notifications {
     holdings: Holdings,
     /// True if an event handler of the application subscribes to `disconnected` events.
     is_enabled: bool,
+    /// The number of removed notifications that had outlived an emptying of the hub.
+    erasure_requests: u64,
 }
 
 #[derive(Debug)]
@@ -114,6 +117,7 @@ impl Feature for Notifications {
             len: 0,
             holdings,
             is_enabled: false,
+            erasure_requests: 0,
         }
     }
 
@@ -169,13 +173,21 @@ impl Notifications {
         self.is_enabled
     }
 
+    pub fn erasure_requests(&self) -> u64 {
+        self.erasure_requests
+    }
+
     /// Removes the completed notifications that a `Notified` record lists.
     pub fn apply(&mut self, ctx: &ApplyContext, connection_ids: &[ConnectionId]) {
         for id in connection_ids
             .iter()
             .filter(|id| ctx.sessions.contains_chunk(chunk_of(id)))
         {
-            self.remove(id);
+            if let Some(removed) = self.remove(id)
+                && ctx.hub_state().is_emptied_since(removed.time)
+            {
+                self.erasure_requests += 1;
+            }
         }
     }
 
@@ -224,20 +236,17 @@ impl Notifications {
             .insert(id, notification);
     }
 
-    fn remove(&mut self, id: &ConnectionId) {
+    fn remove(&mut self, id: &ConnectionId) -> Option<Disconnected> {
         let chunk = chunk_of(id);
-        let Some(chunk_entries) = self.by_chunk.get_mut(&chunk) else {
-            return;
-        };
-        let removed = chunk_entries.remove(id);
+        let chunk_entries = self.by_chunk.get_mut(&chunk)?;
+        let removed = chunk_entries.remove(id)?;
         if chunk_entries.is_empty() {
             self.by_chunk.remove(&chunk);
         }
-        if let Some(removed) = removed {
-            self.len -= 1;
-            let bytes = memory_bytes(&removed);
-            self.holdings.remove(principal_of(&removed), bytes);
-        }
+        self.len -= 1;
+        let bytes = memory_bytes(&removed);
+        self.holdings.remove(principal_of(&removed), bytes);
+        Some(removed.disconnected)
     }
 }
 

@@ -42,9 +42,12 @@ impl Hub {
         self.role.leads(&self.state)
     }
 
-    /// Returns the number of records since the restore that request an immediate erasure.
+    /// Returns the number of requests for an immediate erasure since the restore. Emptying the hub makes one, and so does
+    /// the removal of each notification for an event handler that has outlived that.
     pub fn erasure_requests(&self) -> u64 {
         self.state.erasure_requests()
+            + self.features.webhooks.erasure_requests()
+            + self.features.presence.erasure_requests()
     }
 
     /// Returns true if the hub accepts sockets, and has no sessions and no pending work. An idle hub may

@@ -85,6 +85,9 @@ pub struct HubCheckpoint {
     /// The revocations of users' tokens.
     #[n(19)]
     pub revocations: RevocationsCheckpoint,
+    /// The fold's time when the hub was last emptied, if it has ever been.
+    #[n(20)]
+    pub emptied_time: Option<Time>,
 }
 
 impl HubCheckpoint {

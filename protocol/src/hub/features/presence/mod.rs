@@ -66,6 +66,8 @@ pub struct Presence {
     is_used: bool,
     /// The offset of the last record that had been applied completely at the last `after_batch`.
     applied: Option<Offset>,
+    /// The number of removed notifications for event handlers that had outlived an emptying of the hub.
+    erasure_requests: u64,
 }
 
 impl Feature for Presence {
@@ -78,6 +80,7 @@ impl Feature for Presence {
             away: AwayReporter::default(),
             is_used: false,
             applied: None,
+            erasure_requests: 0,
         }
     }
 
@@ -106,6 +109,11 @@ impl Feature for Presence {
             self.watcher_queue.remove(key);
         }
         for key in &sent.removed_for_handlers {
+            if let Some(time) = self.handler_queue.time_of(key)
+                && ctx.hub_state().is_emptied_since(time)
+            {
+                self.erasure_requests += 1;
+            }
             self.handler_queue.remove(key);
         }
         if !sent.changes_suspension {
@@ -204,6 +212,10 @@ impl Presence {
     /// Returns the number of notifications for event handlers.
     pub fn pending_events(&self) -> usize {
         self.handler_queue.len()
+    }
+
+    pub fn erasure_requests(&self) -> u64 {
+        self.erasure_requests
     }
 
     fn notify_of_memberships(&mut self, ctx: &mut ApplyContext) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::log::{NotificationKey, Offset, PresenceKind, PresenceNotification, chunk_of};
+use crate::log::{NotificationKey, Offset, PresenceKind, PresenceNotification, Time, chunk_of};
 use crate::session::{Holdings, HubId, Pool, Principal};
 use crate::wire::{ConnectionId, GroupName};
 
@@ -127,6 +127,12 @@ impl Queue {
             },
         );
         self.next_number += 1;
+    }
+
+    /// Returns the time of a notification, if it is in the queue.
+    pub fn time_of(&self, key: &NotificationKey) -> Option<Time> {
+        let number = self.numbers.get(&sort_key(key.clone()))?;
+        Some(self.by_number.get(number)?.notification.time)
     }
 
     /// Removes a notification, if it is in the queue.

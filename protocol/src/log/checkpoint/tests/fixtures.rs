@@ -173,6 +173,7 @@ pub(super) fn hub() -> HubCheckpoint {
     };
     HubCheckpoint {
         time: Time(5),
+        emptied_time: None,
         proposers: vec![AppliedAppends {
             boot,
             resolved_below: 4,
