@@ -16,6 +16,7 @@ mod conversions;
 mod crashes;
 mod crowds;
 mod damage;
+mod definitions;
 mod delivery;
 mod demo;
 mod dev;

@@ -53,12 +53,12 @@ async fn crashed_site(token: &Token) -> Site {
     site
 }
 
-async fn connects(address: SocketAddr, token: &Token) -> bool {
+pub(super) async fn connects(address: SocketAddr, token: &Token) -> bool {
     let connector = Connector::new(address).token(token);
     connector.offer(RELIABLE).open().await.is_ok()
 }
 
-fn token_of_ann() -> Token {
+pub(super) fn token_of_ann() -> Token {
     Token::user("ann").claim("iat", 1_600_000_000.into())
 }
 

@@ -222,7 +222,7 @@ fn damage(data: &Path, hub: &str) {
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let segments: Vec<PathBuf> = files
-        .filter(|path| path.file_name().is_some_and(|name| name != "meta"))
+        .filter(|path| path.extension().is_some_and(|suffix| suffix == "seg"))
         .collect();
     assert!(!segments.is_empty());
     for segment in segments {

@@ -15,7 +15,7 @@
 //! Files are written in this order:
 //!
 //! 1. The marker file `copying`, and the lock file `lock`.
-//! 2. For each hub, `meta` with the backup flag, then the segments, and then the pages.
+//! 2. For each hub, `meta` with the backup flag, then `definitions`, the segments and the pages.
 //! 3. The self-signed certificate's files, if there are any.
 //! 4. `format`, which holds the directory's version and lists the hubs, after which `copying` is removed.
 //!
@@ -33,6 +33,7 @@ use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 use rustix::fs::OFlags;
 
+use super::definitions;
 use super::directory::{DataDirectory, HUBS_DIRECTORY, abort_backup, finish_backup, start_backup};
 use super::disk::{Disk, Volume, list_entries, write_atomically};
 use super::errors::IoResultExt;
@@ -40,7 +41,7 @@ use super::frames::FrameWriter;
 use super::log::EmbeddedLog;
 use super::log::emptied::EmptiedHub;
 use super::log::stored_log::StoredLog;
-use super::meta::{Snapshot, WriteCache};
+use super::meta::{META_FILE, Snapshot, WriteCache};
 use super::pages::PageFiles;
 use super::segments::{self, SegmentList};
 use super::space::{SpaceTracker, disk_usage};
@@ -168,7 +169,9 @@ impl Backup<'_> {
         };
         let mut state = emptied.state();
         state.is_backup = true;
-        emptied.write(&*self.disk, &self.create_hub(hub)?, &state)?;
+        let directory = self.create_hub(hub)?;
+        emptied.write(&*self.disk, &directory, &state)?;
+        definitions::write_copy(&*self.disk, &directory)?;
         Ok(Some(HubBackupOutcome::Emptied(
             EmptiedHub::loss(&path).cause,
         )))
@@ -188,12 +191,13 @@ impl Backup<'_> {
         snapshot
             .state
             .set_backup((!bases.is_empty()).then_some(end));
-        if let Err(error) = snapshot.copy_to(&*self.disk, &directory) {
+        if let Err(error) = snapshot.copy_to(&*self.disk, &directory.join(META_FILE)) {
             if error.is_damaged() {
                 segments.findings.add(error.clone());
             }
             return Err(error);
         }
+        definitions::write_copy(&*self.disk, &directory)?;
         for (index, &base) in bases.iter().enumerate() {
             let until = bases.get(index + 1).copied().unwrap_or(end);
             let path = segments::path(&directory, base);

@@ -9,6 +9,7 @@ use oncewire_protocol::log::{LogEpoch, Offset, PageId};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::BackupDirectory;
+use super::definitions;
 use super::directory::{HUBS_DIRECTORY, segment_bases};
 use super::disk::{Disk, SystemDisk};
 use super::errors::IoResultExt;
@@ -119,6 +120,7 @@ pub(super) fn write_checkpoint(
     state.epoch = epoch.0;
     state.set_backup(Some(end));
     Meta::create(disk, directory, &state, checkpoint)?;
+    definitions::write_copy(disk, directory)?;
     steps::reach();
     if segment_bases(disk, directory)?.is_empty() {
         let path = segments::path(directory, end);

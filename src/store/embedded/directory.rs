@@ -12,6 +12,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::definitions::DEFINITIONS_FILE;
 use super::disk::{
     Disk, SystemDisk, TEMP_SUFFIX, list_entries, remove_if_present, temp_path, write_atomically,
 };
@@ -723,12 +724,12 @@ fn incomplete_hubs(directory: &Path) -> HubSizes {
 }
 
 /// Returns the total size of the store's files in a hub's directory, as far as they can be listed. Other files, such
-/// as the temporary ones of `rsync`, don't count.
+/// as the temporary ones of `rsync`, don't count. Nor does `definitions`, because a hub is complete without it.
 fn hub_bytes(root: &Path, directory: &Path) -> u64 {
     let disk = SystemDisk::new(root);
     let mut bytes = 0;
     for (name, path) in list_entries(&disk, directory).unwrap_or_default() {
-        if is_hub_file(&name) {
+        if is_hub_file(&name) && name != DEFINITIONS_FILE {
             bytes += file_bytes(&path);
         }
     }
@@ -821,7 +822,8 @@ fn is_hub_directory(disk: &dyn Disk, directory: &Path) -> Result<bool> {
 
 /// Returns true if `name` is one of the store's files in a hub's directory.
 fn is_hub_file(name: &str) -> bool {
-    name == META_FILE || name == REMOVED_FILE || segments::parse_base(name).is_some()
+    [META_FILE, DEFINITIONS_FILE, REMOVED_FILE].contains(&name)
+        || segments::parse_base(name).is_some()
 }
 
 /// Returns true if `name` is the temporary name of one of the store's files in a hub's directory.

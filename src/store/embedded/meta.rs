@@ -216,12 +216,16 @@ impl StoredMeta {
 
     /// Reads the intact frames of the file in a hub's directory. Fails if it is missing, or nothing is intact.
     pub fn read_intact(disk: &dyn Disk, directory: &Path) -> Result<Self> {
-        let path = directory.join(META_FILE);
-        let stored = require_file(&path, disk.open_read_only(&path))?;
-        let (file, mut damage) = FrameFile::recover(&path, stored)?;
+        Self::read_file(disk, &directory.join(META_FILE))
+    }
+
+    /// Like `read_intact`, for any file of this format.
+    pub fn read_file(disk: &dyn Disk, path: &Path) -> Result<Self> {
+        let stored = require_file(path, disk.open_read_only(path))?;
+        let (file, mut damage) = FrameFile::recover(path, stored)?;
         let damage_at = |cursor: Cursor| {
             damaged(
-                &path,
+                path,
                 format!(
                     "the frame at byte {} is damaged or missing",
                     cursor.position
@@ -240,7 +244,7 @@ impl StoredMeta {
             }
             expected = frame.end();
             is_whole = frame.payload().try_get_u64_le() == Ok(index.digest);
-            let malformed = || damaged(&path, "a checkpoint is malformed");
+            let malformed = || damaged(path, "a checkpoint is malformed");
             encoded_state = index.apply(&frame).ok_or_else(malformed)?.to_vec();
             last_frame = Some(frame);
         }
@@ -311,14 +315,28 @@ impl Snapshot {
         })
     }
 
-    /// Writes the snapshot durably as the `meta` of another directory.
-    pub fn copy_to(&self, disk: &dyn Disk, directory: &Path) -> Result<()> {
-        self.write_file(disk, directory).map(drop)
+    /// Returns the total size of the encoded entries, in bytes.
+    pub fn entry_bytes(&self) -> u64 {
+        self.locations.iter().map(|entry| entry.length as u64).sum()
     }
 
-    fn write_file(&self, disk: &dyn Disk, directory: &Path) -> Result<(FrameWriter, Index)> {
+    /// Returns the [`MetaVersion::digest`] of a file with just these entries.
+    pub fn digest(&self) -> u64 {
+        let mut digest = 0;
+        for location in &self.locations {
+            digest ^= location.checksum;
+        }
+        digest
+    }
+
+    /// Writes the snapshot durably to another file.
+    pub fn copy_to(&self, disk: &dyn Disk, path: &Path) -> Result<()> {
+        self.write_file(disk, path).map(drop)
+    }
+
+    fn write_file(&self, disk: &dyn Disk, path: &Path) -> Result<(FrameWriter, Index)> {
         let entries = self.locations.iter().map(|location| self.read(location));
-        write_file(disk, directory, &self.state, entries)
+        write_file(disk, path, &self.state, entries)
     }
 
     fn read(&self, location: &Location) -> Result<Vec<u8>> {
@@ -368,7 +386,7 @@ impl Meta {
             encode_change(change, &mut encoded);
             Ok(encoded)
         });
-        write_file(disk, directory, state, entries).map(drop)
+        write_file(disk, &directory.join(META_FILE), state, entries).map(drop)
     }
 
     /// Continues `stored`, the file in `directory`. If that has damage, a copy replaces it. Later damage is added to
@@ -381,7 +399,7 @@ impl Meta {
         findings: Findings,
     ) -> Result<Self> {
         let (writer, index) = if stored.damage.is_some() {
-            stored.snapshot("").write_file(&*disk, directory)?
+            stored.snapshot("").write_file(&*disk, &stored.file.path)?
         } else {
             let path = &stored.file.path;
             let file = FrameFile::new(path, disk.open(path))?;
@@ -514,7 +532,7 @@ impl Meta {
     fn compact(&self, open_file: &mut OpenFile) -> Result<()> {
         let OpenFile { writer, index, .. } = open_file;
         let snapshot = index.snapshot(&writer.file, self.state(), "");
-        let copy = snapshot.write_file(&*self.disk, &self.directory);
+        let copy = snapshot.write_file(&*self.disk, &self.directory.join(META_FILE));
         if let Err(error) = &copy
             && error.is_damaged()
         {
@@ -533,10 +551,10 @@ impl Meta {
     }
 }
 
-/// Creates or replaces the file in `directory`, with a state and encoded entries.
+/// Creates or replaces the file at `path`, with a state and encoded entries.
 fn write_file(
     disk: &dyn Disk,
-    directory: &Path,
+    path: &Path,
     state: &State,
     entries: impl Iterator<Item = Result<Vec<u8>>>,
 ) -> Result<(FrameWriter, Index)> {
@@ -549,7 +567,7 @@ fn write_file(
         }
         writer.write(&mut start_frame(&index, state)?).map(drop)
     };
-    let writer = FrameWriter::create(disk, &directory.join(META_FILE), [0; 2], 0, fill)?;
+    let writer = FrameWriter::create(disk, path, [0; 2], 0, fill)?;
     Ok((writer, index))
 }
 

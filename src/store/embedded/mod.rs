@@ -23,12 +23,13 @@
 //!   high-water/HUB.mark           the bounds of the hub's log; the layout is in `log/high_water.rs`
 //!   hubs/HUB/                     one directory per hub, named in lower case
 //!     meta                        epoch and checkpoints, see `meta.rs`; `removed` while the hub is being removed
+//!     definitions                 a second copy of the rules, subscriptions and revocations; see `definitions.rs`
 //!     00000000000000000000.seg    the segment that starts at offset 0; see `segments.rs`
 //!     00000000000000070000.seg    the segment that starts at offset 70,000
 //!     pages/ID                    one page of a subscription, exactly as the core encoded it; see `pages.rs`
 //! ```
 //!
-//! The journal, `meta` and the segments are append-only files of checksummed frames, as drawn in `frames.rs`.
+//! The journal, `meta`, `definitions` and the segments are append-only files of checksummed frames, as drawn in `frames.rs`.
 //! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed.
 //! Leftover temporary files are removed. Files that are not part of the store are ignored with a warning.
 //! A symbolic link in the place of a file or directory is an error.
@@ -45,6 +46,7 @@
 //! | the disk is full | publishes fail and are certainly not stored; reads, checkpoints, acks and session ends continue |
 //! | a write fails for another reason | the frame is cut off again, so that the outcome is certain |
 //! | the journal can't be written or synced | the segments are synced instead |
+//! | `definitions` is damaged or missing, or can't be written | the next start or checkpoint writes it again |
 //! | a page can't be written or synced | that write fails, and nothing else |
 //! | records are damaged or missing | reads of them fail with `Trimmed` or `Hole`, and all others can be read. The log continues in a new segment. It can't be opened if its last segment has a hole after the checkpoint |
 //! | another sync fails | the state on disk is unknown, so the log accepts no more writes ([`StoreError::is_fatal`]) |
@@ -52,6 +54,7 @@
 mod backup;
 mod backup_writer;
 mod boot_id;
+mod definitions;
 mod directory;
 mod disk;
 mod errors;

@@ -11,6 +11,7 @@ use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::{Backup, HubBackupOutcome};
+use super::definitions;
 use super::directory::{DataDirectory, HUBS_DIRECTORY, file_bytes, segment_bases};
 use super::disk::SystemDisk;
 use super::journal::{OverlayDisk, StoredJournal};
@@ -82,6 +83,10 @@ pub struct HubReport {
     pub checkpoint_bytes: u64,
     /// The size of `meta`, the file that holds the hub's epoch and checkpoint, in bytes.
     pub meta_file_bytes: u64,
+    /// The part of `checkpoint_bytes` that `definitions`, the second copy of its definitions, repeats.
+    pub definition_bytes: u64,
+    /// The reason why that copy can't be read. It is not among the `problems`, because the next start replaces the copy.
+    pub copy_problem: Option<StoreErrorCause>,
     /// The number of pages. The store does not verify their content.
     pub pages: u64,
     /// The total size of the pages, in bytes.
@@ -132,6 +137,7 @@ impl HubReport {
         let mut bytes = self.page_bytes + self.pages * FILE_BYTES;
         // The checkpoint is replaced after it has been copied.
         bytes += 2 * (FILE_BYTES + self.checkpoint_bytes + self.checkpoints * FRAME_BYTES);
+        bytes += FILE_BYTES + self.definition_bytes;
         for segment in &self.segments {
             bytes += FILE_BYTES + segment.record_bytes + segment.batches * FRAME_BYTES;
             bytes += segment.records * record_batch::LENGTH_BYTES as u64;
@@ -168,10 +174,11 @@ pub struct SegmentReport {
     pub file_bytes: u64,
 }
 
-/// An item passed to the visitor of `OfflineStore::scan`. Checkpoint entries come before records.
+/// An item passed to the visitor of `OfflineStore::scan`. The entries of `meta` come before the records. If it has lost
+/// any, those of the second copy of the definitions come last.
 #[derive(Debug)]
 pub enum ScanItem<'a> {
-    /// A checkpoint entry and its key, in key order.
+    /// A checkpoint entry and its key, in key order. A later one with the same key takes its place.
     Checkpoint(&'a str, Checkpoint),
     /// A record and its offset, in offset order.
     Record(Offset, Box<Record>),
@@ -311,6 +318,10 @@ impl OfflineStore {
         if let Some(meta) = &meta {
             read_meta(meta, report, visit)?;
         }
+        let copy = definitions::read_copy(&**disk, &path).unwrap_or_else(|error| {
+            report.copy_problem = Some(error.cause);
+            None
+        });
         visit(ScanItem::Progress(report.meta_file_bytes));
         let pages = self.directory.pages(hub);
         for id in pages.list()? {
@@ -343,7 +354,13 @@ impl OfflineStore {
             },
             Err(error) => report.add_problem(error),
         }
-        self.inspect_closed_hub(hub, meta.as_ref(), &list, report)
+        self.inspect_closed_hub(hub, meta.as_ref(), &list, report)?;
+        match copy {
+            Some(copy) if !report.is_checkpoint_whole => {
+                use_copy(&copy, meta.as_ref(), report, visit)
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Finds out how far the log of a hub that a gateway would not open had reached, and whether `meta` lacks writes.
@@ -397,6 +414,28 @@ fn read_meta(
         let (key, checkpoint) = entry?;
         report.checkpoints += 1;
         report.checkpoint_bytes += (key.len() + checkpoint.bytes.len()) as u64;
+        visit(ScanItem::Checkpoint(&key, checkpoint));
+    }
+    report.definition_bytes = meta.snapshot(definitions::KEY_PREFIX).entry_bytes();
+    Ok(())
+}
+
+/// Passes the entries of the second copy of the definitions to `visit`, unless what is left of `meta` has newer ones.
+fn use_copy(
+    copy: &StoredMeta,
+    meta: Option<&StoredMeta>,
+    report: &mut HubReport,
+    visit: &mut impl FnMut(ScanItem<'_>),
+) -> Result<()> {
+    let covered_end = copy.covered_end(CheckpointKey::Definitions)?;
+    if let Some(meta) = meta
+        && meta.covered_end(CheckpointKey::Definitions)? > covered_end
+    {
+        return Ok(());
+    }
+    report.end = report.end.max(covered_end);
+    for entry in copy.snapshot("").into_entries() {
+        let (key, checkpoint) = entry?;
         visit(ScanItem::Checkpoint(&key, checkpoint));
     }
     Ok(())

@@ -7,6 +7,7 @@
 //! 2. `meta` is replaced by one whose checkpoint covers the whole log, so the hub can start from here on. The log is
 //!    flagged as a backup, so that this start begins a new epoch.
 //! 3. The copies replace the damaged segments, and unused pages are deleted. That needs no space.
+//! 4. `definitions` is replaced. If that fails, the next start does it.
 //!
 //! Before a file is replaced, it is linked or copied into `damaged/TIME/`. The store never reads or deletes those.
 
@@ -21,6 +22,7 @@ use oncewire_protocol::log::{LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 use rustix::fs::OFlags;
 
+use super::definitions;
 use super::directory::DAMAGED_DIRECTORY;
 use super::disk::{persist_temp_file, sync_file, temp_path};
 use super::errors::IoResultExt;
@@ -39,7 +41,7 @@ use crate::store::{CheckpointChange, StoreError};
 const BLOCK_BYTES: u64 = 4096;
 /// The most that an entry of `meta` takes besides its key and its content.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
-/// The space for the rest of a hub's `meta`, and for its directories in `damaged/`.
+/// The space for the rest of a hub's `meta` and `definitions`, and for its directories in `damaged/`.
 const HUB_OVERHEAD_BYTES: u64 = 8 * BLOCK_BYTES;
 
 /// The outcome of repairing a hub, ready to be stored.
@@ -120,7 +122,8 @@ impl OfflineStore {
         let mut total = HUB_OVERHEAD_BYTES + page_bytes.map(in_blocks).sum::<u64>();
         for change in &repaired.checkpoint {
             if let CheckpointChange::Save { key, bytes, .. } = change {
-                total += (key.len() + bytes.len()) as u64 + ENTRY_OVERHEAD_BYTES;
+                let copies = 1 + u64::from(key.starts_with(definitions::KEY_PREFIX));
+                total += copies * ((key.len() + bytes.len()) as u64 + ENTRY_OVERHEAD_BYTES);
             }
         }
         for copy in segment_copies(&self.directory.hub_path(hub), report) {
@@ -202,7 +205,11 @@ impl OfflineStore {
             persist_temp_file(disk, &copy.file).map_err(in_doubt)?;
         }
         let outcome = self.delete_pages(hub, repaired.damaged_pages.clone());
-        outcome.map_err(in_doubt)
+        outcome.map_err(in_doubt)?;
+        if let Err(error) = definitions::write_copy(disk, path) {
+            tracing::warn!(%error, "the second copy of a hub's subscriptions is left to the next start");
+        }
+        Ok(())
     }
 
     /// Does all that needs space, and last replaces `meta`.

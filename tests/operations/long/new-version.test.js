@@ -394,13 +394,13 @@ async function heartbeats({ endpoint }) {
 
 /**
  * Returns the hashes of a stopped gateway's segments and pages, and a description of its checkpoints. Those are in `meta`,
- * which also notes each start and stop.
+ * which also notes each start and stop, and in `definitions`.
  */
 async function storedHubs({ dataFolder }) {
   const hashes = {};
   const options = { recursive: true, withFileTypes: true };
   for (const entry of await readdir(`${dataFolder}/hubs`, options)) {
-    if (!entry.isFile() || entry.name === "meta") continue;
+    if (!entry.isFile() || ["meta", "definitions"].includes(entry.name)) continue;
     const file = `${entry.parentPath}/${entry.name}`;
     const hash = createHash("sha256").update(await readFile(file));
     hashes[file] = hash.digest("hex");

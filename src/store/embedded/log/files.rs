@@ -1,7 +1,7 @@
 //! The files of a hub's log. Recovers them after a crash, and discards them on request or if a reboot may have lost
 //! unsynced writes. `stored_log.rs` checks that they fit together.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use super::emptied::EmptiedHub;
 use super::high_water::{EMPTY_SEGMENT, HighWaterMark, HighWaterWriter};
 use super::stored_log::{StoredLog, check_has_meta};
 use crate::store::CheckpointChange;
+use crate::store::embedded::definitions;
 use crate::store::embedded::directory::{DataDirectory, segment_bases};
 use crate::store::embedded::disk::{Disk, sync_file, with_cached_directory};
 use crate::store::embedded::errors::IoResultExt;
@@ -40,7 +41,7 @@ pub struct LogFiles {
     pub meta: Arc<Meta>,
     pub high_water: HighWaterWriter,
     pub pages: Arc<PageFiles>,
-    /// The damage that has been found in the segments and in `meta`.
+    /// The damage that has been found in the segments, in `meta` and in `definitions`.
     pub findings: Findings,
     pub space: Arc<SpaceTracker>,
     /// See [`FileOptions::sync_enabled`].
@@ -48,6 +49,9 @@ pub struct LogFiles {
     /// True if `meta` says that the journal may have records of this log.
     pub may_use_journal: bool,
     compaction_slack_bytes: u64,
+    disk: Arc<dyn Disk>,
+    /// The hub's directory.
+    path: PathBuf,
 }
 
 impl LogFiles {
@@ -129,9 +133,12 @@ impl LogFiles {
             sync_enabled: options.sync_enabled,
             may_use_journal,
             compaction_slack_bytes: options.compaction_slack_bytes,
+            disk,
+            path: path.clone(),
         };
         // Each start and stop adds to `meta`, even in a hub that never writes a checkpoint.
         files.compact_meta()?;
+        files.copy_definitions()?;
         Ok((files, active))
     }
 
@@ -141,10 +148,14 @@ impl LogFiles {
     /// * `MessageCopy` if any change saves a copy of an unacknowledged message (R13).
     /// * Otherwise `Checkpoint` if any change saves an entry.
     /// * `Essential`, which is never refused, if they only delete entries.
+    ///
+    /// The second copy of the definitions is updated with them. It is also checked with each hub part, so that a running hub
+    /// replaces a copy that is lost.
     pub fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         let mut priority = Priority::Essential;
         let mut total_bytes = 0;
         let mut defined_end = 0;
+        let mut is_copy_due = false;
         for change in changes {
             if let CheckpointChange::Save {
                 key,
@@ -156,6 +167,8 @@ impl LogFiles {
                 if part == Some(CheckpointKey::Definitions) {
                     defined_end = covered_offset.0.saturating_add(1);
                 }
+                is_copy_due |=
+                    matches!(part, Some(CheckpointKey::Definitions | CheckpointKey::Hub));
                 priority = match part {
                     Some(CheckpointKey::Message(_)) => Priority::MessageCopy,
                     _ => priority.min(Priority::Checkpoint),
@@ -174,7 +187,23 @@ impl LogFiles {
             // A compaction may free the space that the next attempt needs.
             Err(_) => {}
         }
-        self.compact_meta().map_err(in_doubt).and(outcome)
+        self.compact_meta().map_err(in_doubt)?;
+        outcome?;
+        if is_copy_due {
+            self.copy_definitions().map_err(in_doubt)?;
+        }
+        Ok(())
+    }
+
+    fn copy_definitions(&self) -> Result<()> {
+        let entries = self.meta.snapshot(definitions::KEY_PREFIX)?;
+        definitions::update_copy(
+            &*self.disk,
+            &self.path,
+            &entries,
+            &self.space,
+            &self.findings,
+        )
     }
 
     /// Removes the sealed segments that lie entirely before `before`, unless a backup is running.
@@ -310,7 +339,7 @@ pub fn discard_hub(
     reset_hub(directory, hub, &EmptiedHub::default())
 }
 
-/// Deletes a hub's high-water mark, pages and segments, and stores `emptied` in their place.
+/// Deletes a hub's high-water mark, pages, segments and copy of the definitions, and stores `emptied` in their place.
 ///
 /// Before the call, the old `meta` must be unreadable, or show unsynced writes that are lost. Otherwise, if the
 /// reset is interrupted, the next start would take the remains for an intact log.
@@ -319,6 +348,7 @@ fn reset_hub(directory: &DataDirectory, hub: &HubName, emptied: &EmptiedHub) -> 
     directory.remove_high_water_mark(hub)?;
     directory.pages(hub).remove_all()?;
     let path = &directory.hub_path(hub);
+    definitions::remove_copy(disk, path)?;
     for base in segment_bases(disk, path)? {
         let segment = segments::path(path, base);
         disk.remove(&segment).with_path(&segment)?;

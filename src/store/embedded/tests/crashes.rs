@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use futures_util::future::join_all;
-use oncewire_protocol::log::LogEpoch;
+use oncewire_protocol::log::{CheckpointKey, LogEpoch};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -206,10 +206,14 @@ impl<'a> Case<'a> {
             "{context}: checkpoint {version}"
         );
         assert_eq!(
-            checkpoint_version(&*log, "other").await,
+            checkpoint_version(&*log, "definitions").await,
             version,
             "{context}"
         );
+        let directory = store.directory.hub_path(&name(hub));
+        if !self.disk.is_power_off() {
+            assert_eq!(copy_version(&directory), version, "{context}");
+        }
         expected.checkpoint = version;
         expected.attempted_checkpoint = version;
 
@@ -238,7 +242,7 @@ impl<'a> Case<'a> {
             20..27 => {
                 expected.attempted_checkpoint = number;
                 let bytes = self.random.random_range(0..5000);
-                let changes = vec![save("one", number, bytes), save("other", number, 10)];
+                let changes = vec![save("one", number, bytes), save("definitions", number, 10)];
                 log.checkpoint(Offset(0), changes).await?;
                 expected.checkpoint = number;
             }
@@ -323,6 +327,13 @@ impl<'a> Case<'a> {
 
 fn name(hub: usize) -> HubName {
     HubName::new(HUBS[hub]).unwrap()
+}
+
+/// Returns the version of the second copy of a hub's definitions, or 0 if there is none.
+fn copy_version(directory: &Path) -> u64 {
+    let copy = definitions::read_copy(&SystemDisk::new(directory), directory).unwrap();
+    let Some(copy) = copy else { return 0 };
+    copy.covered_end(CheckpointKey::Definitions).unwrap().0 - 1
 }
 
 /// Returns the version of a checkpoint entry, or 0 if there is none.

@@ -113,6 +113,7 @@ impl Harness {
             .unwrap()
             .map(|entry| entry.unwrap().path())
             .filter(|path| !path.ends_with("meta") && !path.ends_with("pages"))
+            .filter(|path| !path.ends_with("definitions"))
             .collect();
         segments.sort();
         segments

@@ -91,6 +91,22 @@ impl Allowance {
         }
     }
 
+    /// Treats the trimmed part of a log as a hole if `files` have no checkpoint that covers it. `published` is the number of
+    /// the hub's last message.
+    pub fn add_trimmed_log(&mut self, hub: &str, files: &Snapshot, published: u64) {
+        let first = files.batches(hub).first().map(|batch| batch.items.start);
+        if first <= Some(files.checkpoint_end(hub)) {
+            return;
+        }
+        self.has_hole = true;
+        self.behind_hole.extend(1..=published);
+        // The log may still have older messages in the records of their deliveries, but those restore only jobs.
+        for lost in [&mut self.history, &mut self.ids] {
+            let newest = lost.last().copied().unwrap_or_default();
+            lost.extend(1..newest);
+        }
+    }
+
     /// Excuses messages that were written to a file which had already been deleted.
     pub fn add_unlinked(&mut self, messages: std::ops::RangeInclusive<u64>) {
         for set in [&mut self.jobs, &mut self.history, &mut self.ids] {

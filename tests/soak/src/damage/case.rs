@@ -9,7 +9,7 @@
 //! The repair runs as a dry run first, and is killed up to twice before it may finish.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_harness::hang_timeout;
@@ -23,7 +23,7 @@ use super::checks::{Checks, Losses};
 use super::hub::{Hub, SUBSCRIPTION};
 use super::scenario::{Scenario, locate};
 use super::site::{CommandOutput, Site, TIMEOUT};
-use super::snapshot::{Snapshot, mark_file};
+use super::snapshot::Snapshot;
 use super::{Case, HubFile, Injury, Moment, Outcome, Report, Target};
 use crate::gateway::allow_errors_of_damage;
 use crate::rest::Request;
@@ -109,23 +109,28 @@ impl CaseRun {
         } else {
             self.damage()?;
         }
+        let files = self.site.snapshot()?;
+        for Patient { hub, allowance, .. } in &mut self.hubs {
+            if self.case.target == Target::Hub(hub.name, HubFile::Meta) {
+                allowance.add_trimmed_log(hub.name, &files, hub.published);
+            }
+        }
         let is_verified = self.verify_damage().await?;
         let mut address = None;
         if is_verified || self.random.random_ratio(2, 3) {
             let step = self.start_damaged(is_verified).await;
             address = step.context("before the repair")?;
         }
-        let mut outcome = Outcome::Intact;
         let address = match address {
             Some(address) => address,
             None => {
-                outcome = self.repair().await.context("the repair")?;
+                self.repair().await.context("the repair")?;
                 let step = self.start_repaired().await;
                 step.context("after the repair")?
             }
         };
         let (worst, detail) = self.check_hubs(address).await?;
-        outcome = outcome.max(worst).max(self.check_certificate()?);
+        let outcome = worst.max(self.check_certificate()?);
         self.site.stop().await?;
         expect_code(&self.site.run(&["verify"]).await?, 0).context("the last verify")?;
         expect_code(&self.site.back_up().await?.0, 0).context("the backup")?;
@@ -190,6 +195,9 @@ impl CaseRun {
         if has_frames && self.case.moment == Moment::Stopped && self.case.injury != Injury::Delete {
             expect_code(&output, 1).context("verify")?;
         }
+        if matches!(self.case.target, Target::Hub(_, HubFile::Definitions)) {
+            expect_code(&output, 0).context("verify")?;
+        }
         ensure!(output.code <= 1, "verify exits with {}", output.code);
         Ok(output.code == 0)
     }
@@ -237,26 +245,24 @@ impl CaseRun {
         Ok(None)
     }
 
-    /// Repairs the data directory, and removes a hub that the repair refuses.
-    async fn repair(&mut self) -> Result<Outcome> {
+    /// Repairs the data directory. No hub may be refused, because only one file is damaged.
+    async fn repair(&mut self) -> Result<()> {
         let damaged = self.site.snapshot()?;
         let plan = self.site.run(&["repair", "--dry-run"]).await?;
         let mut changed = damaged.differences(&self.site.snapshot()?);
         changed.retain(|file| file != Path::new("lock"));
         ensure!(changed.is_empty(), "the dry run changes {changed:?}");
-        let mut refused = None;
         for patient in &mut self.hubs {
             let name = patient.hub.name;
             patient.is_repaired = plan.says(name, "would be repaired");
-            if plan.says(name, "can't be repaired") {
-                refused = Some(name);
-            } else if !patient.is_repaired {
+            ensure!(!plan.says(name, "can't be repaired"), "it refuses {name}");
+            if !patient.is_repaired {
                 ensure!(plan.says(name, "not damaged"), "no verdict on {name}");
                 continue;
             }
             ensure!(may_affect(self.case, name), "it takes the intact {name}");
             let has_warned = plan.text.contains("may repeat") && plan.text.contains("may return");
-            let has_hole = patient.is_repaired && patient.allowance.has_hole;
+            let has_hole = patient.allowance.has_hole;
             ensure!(has_warned || !has_hole, "it does not warn of repeats");
         }
         for _ in 0..REPAIR_KILLS {
@@ -267,35 +273,7 @@ impl CaseRun {
             }
             self.killed_repairs += 1;
         }
-        let output = self.site.run(&["repair"]).await?;
-        let Some(name) = refused else {
-            expect_code(&output, 0)?;
-            return Ok(Outcome::Intact);
-        };
-        self.check_refusal(name, &output, &damaged)?;
-        expect_code(&self.site.run(&["remove", "--hub", name]).await?, 0)?;
-        self.hubs.retain(|patient| patient.hub.name != name);
-        Ok(Outcome::Refused)
-    }
-
-    fn check_refusal(
-        &self,
-        hub: &'static str,
-        output: &CommandOutput,
-        damaged: &Snapshot,
-    ) -> Result<()> {
-        let is_meta_lost = self.case.target == Target::Hub(hub, HubFile::Meta)
-            && matches!(self.case.injury, Injury::Truncate | Injury::Delete);
-        let may_refuse = is_meta_lost && self.before.is_trimmed(hub);
-        ensure!(may_refuse, "it refuses {hub}");
-        expect_code(output, 1)?;
-        let names_ways = output.text.contains("backup") && output.text.contains("log remove");
-        ensure!(names_ways, "its refusal does not name the ways on");
-        let directory = PathBuf::from("hubs").join(hub);
-        let mut changed = damaged.differences(&self.site.snapshot()?);
-        changed.retain(|file| file.starts_with(&directory) || *file == mark_file(hub));
-        ensure!(changed.is_empty(), "its refusal changes {changed:?}");
-        Ok(())
+        expect_code(&self.site.run(&["repair"]).await?, 0)
     }
 
     async fn start_repaired(&mut self) -> Result<SocketAddr> {

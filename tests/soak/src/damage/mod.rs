@@ -121,6 +121,7 @@ enum Target {
 enum HubFile {
     Mark,
     Meta,
+    Definitions,
     SealedSegment,
     NewestSegment,
     Page,
@@ -135,10 +136,10 @@ struct Case {
 
 impl Case {
     fn all() -> Vec<Self> {
-        use HubFile::{Mark, Meta, NewestSegment, Page, SealedSegment};
+        use HubFile::{Definitions, Mark, Meta, NewestSegment, Page, SealedSegment};
         let mut targets = Vec::from(SHARED_FILES.map(Target::Shared));
         for hub in [scenario::TRIMMED, scenario::RETAINED] {
-            let files = [Mark, Meta, SealedSegment, NewestSegment, Page];
+            let files = [Mark, Meta, Definitions, SealedSegment, NewestSegment, Page];
             targets.extend(files.map(|file| Target::Hub(hub, file)));
         }
         let mut cases = Vec::new();
@@ -173,6 +174,7 @@ impl fmt::Display for Case {
             Target::Shared(name) => name.to_owned(),
             Target::Hub(hub, HubFile::Mark) => format!("{hub}/mark"),
             Target::Hub(hub, HubFile::Meta) => format!("{hub}/meta"),
+            Target::Hub(hub, HubFile::Definitions) => format!("{hub}/definitions"),
             Target::Hub(hub, HubFile::SealedSegment) => format!("{hub}/sealed-segment"),
             Target::Hub(hub, HubFile::NewestSegment) => format!("{hub}/newest-segment"),
             Target::Hub(hub, HubFile::Page) => format!("{hub}/page"),
@@ -196,8 +198,6 @@ pub enum Outcome {
     CutTail,
     /// A segment was deleted, and the repair also gave up those of its batches that the journal still had.
     JournalUnused,
-    /// The repair refused a hub and left it unchanged, so it had to be removed.
-    Refused,
     /// Anything else.
     Failed,
 }
@@ -211,7 +211,6 @@ impl fmt::Display for Outcome {
             Self::RepairedWithLoss => "repaired, the damaged part lost",
             Self::CutTail => "a tail cut off, with only a warning",
             Self::JournalUnused => "repaired, without the journal's copies of a deleted segment",
-            Self::Refused => "repair refused",
             Self::Failed => "FAILED",
         })
     }

@@ -107,6 +107,9 @@ pub fn locate(snapshot: &Snapshot, target: Target) -> Result<PathBuf> {
         Target::Shared(name) => Some(name.into()),
         Target::Hub(hub, HubFile::Mark) => Some(mark_file(hub)),
         Target::Hub(hub, HubFile::Meta) => Some(meta_file(hub)),
+        Target::Hub(hub, HubFile::Definitions) => {
+            Some(meta_file(hub).with_file_name("definitions"))
+        }
         Target::Hub(hub, HubFile::SealedSegment) => snapshot.segments(hub).into_iter().next(),
         Target::Hub(hub, HubFile::NewestSegment) => snapshot.segments(hub).pop(),
         Target::Hub(hub, HubFile::Page) => snapshot.pages(hub).into_iter().next(),

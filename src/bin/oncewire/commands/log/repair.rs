@@ -504,6 +504,12 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
             lines.push(format!("given up: {} {what}", HumanCount(count)));
         }
     }
+    if !files.is_checkpoint_whole && files.first() > Offset(0) {
+        lines.push(
+            "given up: any history, message ids and request ids that were only in the lost parts of its checkpoint"
+                .to_owned(),
+        );
+    }
     if files.epoch.or(files.marked_epoch).is_none() && !outcome.subscriptions.is_empty() {
         lines.push(
             "given up: its epoch, so jobs that are delivered again may have new idempotency keys"

@@ -79,6 +79,11 @@ pub(super) fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) ->
         verdict.summary +=
             ", but it can start without a repair, and its subscriptions lack nothing";
     }
+    if let Some(problem) = &report.copy_problem {
+        verdict.summary += &format!(
+            "\n  the next start replaces the second copy of its subscriptions, which can't be read: {problem}"
+        );
+    }
     verdict.contents = Some(contents);
     verdict
 }
