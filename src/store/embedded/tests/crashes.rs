@@ -206,12 +206,12 @@ impl<'a> Case<'a> {
             "{context}: checkpoint {version}"
         );
         assert_eq!(
-            checkpoint_version(&*log, "definitions").await,
+            checkpoint_version(&*log, second_key(hub)).await,
             version,
             "{context}"
         );
         let directory = store.directory.hub_path(&name(hub));
-        if !self.disk.is_power_off() {
+        if second_key(hub) == definitions::KEY_PREFIX && !self.disk.is_power_off() {
             assert_eq!(copy_version(&directory), version, "{context}");
         }
         expected.checkpoint = version;
@@ -242,7 +242,10 @@ impl<'a> Case<'a> {
             20..27 => {
                 expected.attempted_checkpoint = number;
                 let bytes = self.random.random_range(0..5000);
-                let changes = vec![save("one", number, bytes), save("definitions", number, 10)];
+                let changes = vec![
+                    save("one", number, bytes),
+                    save(second_key(hub), number, 10),
+                ];
                 log.checkpoint(Offset(0), changes).await?;
                 expected.checkpoint = number;
             }
@@ -327,6 +330,14 @@ impl<'a> Case<'a> {
 
 fn name(hub: usize) -> HubName {
     HubName::new(HUBS[hub]).unwrap()
+}
+
+/// Returns the key of a hub's second checkpoint entry. A reboot makes the hub `os` decode its definitions, so it gets none.
+fn second_key(hub: usize) -> &'static str {
+    match HUBS[hub] {
+        "os" => "other",
+        _ => definitions::KEY_PREFIX,
+    }
 }
 
 /// Returns the version of the second copy of a hub's definitions, or 0 if there is none.
