@@ -24,6 +24,12 @@ pub struct EndQueue {
 }
 
 impl EndQueue {
+    /// Drops the ends that have not been proposed.
+    pub fn drop_waiting(&mut self) {
+        self.waiting.clear();
+        self.turns.clear();
+    }
+
     fn pop(&mut self) -> Option<Streamed> {
         let principal = self.turns.pop_front()?;
         let ends = self.waiting.get_mut(&principal)?;

@@ -163,6 +163,10 @@ impl Feature for StreamEnds {
     fn on_applied(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if let Body::Message(MessageRecord::Streamed(streamed)) = &validated.record.body {
             self.after_streamed(ctx, validated, streamed);
+        } else if validated.record.body.empties_hub() && validated.takes_effect() {
+            // The streams are gone, and their ends would bring their ids and users back into the log.
+            self.ending.clear();
+            ctx.shared.stream_ends.drop_waiting();
         }
     }
 }
