@@ -88,12 +88,13 @@
 //! * It is a renewal whose `connect` event had a connection state that has been revoked or replaced since (R16).
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * In a shared log, the gateway that wrote it is gone, or wrote it as the leader and has resigned since.
+//! * It passes on what a session has done, and the hub has been emptied since it was proposed (R17).
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease
 //!   that a worker settles or writes a stream under, or that the messages to replay are dead.
 //! * It leases a message while the stream of an earlier attempt is open.
 //!
 //! So a publish takes effect even if its session has ended since the append began, for example by the application's close.
-//! Only what it would change in that session is lost.
+//! Only what it would change in that session is lost. Emptying the hub is the exception.
 //!
 //! An extended session's invalid request is queued and refused like any other, if its ack id can be read. Every other frame
 //! that can't be decoded ends its session.
@@ -291,6 +292,12 @@
 //! tombstones. So nothing that has received an earlier message outlives the record, and nothing sees a message twice because
 //! its id was forgotten. Later records are folded as in any other hub. A position from before the record is refused or
 //! reported as a gap (R12).
+//!
+//! Nothing from a session that has ended by then enters the hub afterwards, however far its gateway lags. Each record's key
+//! names the last `Emptied` record that its gateway had applied completely. If there has been a later one, the fold ignores
+//! a session's requests, the responses to its events and invocations, and presence messages about it. None of them is
+//! acknowledged, because their gateway applies the session's end first. A session whose `Opened` record follows is a new one,
+//! and the application's overlapping requests take effect in the order of the log.
 //!
 //! The epoch, rules, revocations, producer epochs, remembered requests and the delivery audit stay. So do the notifications
 //! for event handlers. A stream that the application had open is remembered as cancelled.

@@ -347,8 +347,8 @@ pub enum Action {
 impl Action {
     /// Returns the action that closes all sessions ahead of [`Action::Empty`].
     ///
-    /// A publish that is in flight when its session ends still takes effect (R4), so it could land in the emptied hub.
-    /// Closing first lets it reach the log before the `Emptied` record, which drops it, unless its gateway lags.
+    /// A session's record that follows the `Emptied` record is ignored (R17), but log retention would keep its bytes in the
+    /// store. Closing first lets it reach the log earlier, and be erased at once, unless its gateway lags.
     pub fn close_before_emptying() -> Self {
         Self::Close {
             selection: Selection::unfiltered(Audience::All),

@@ -352,6 +352,8 @@ impl Hub {
         if is_done {
             self.charge_fold(now, &bulk.validated, bulk.steps);
             self.dispatcher(now).after_apply(&bulk.validated);
+            // Not earlier, because the sessions that an `Emptied` record has yet to end still make records (R17).
+            self.proposer.set_emptied_at(self.state.emptied_at());
         } else {
             self.dispatcher(now).react_to_changes();
             self.scheduler.bulk = Some(bulk);

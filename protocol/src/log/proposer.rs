@@ -1,7 +1,7 @@
 //! Generates keys and timestamps for the records that a hub proposes, that is, submits for appending. A key
 //! consists of the boot and a counter, and lets the fold ignore a second copy of a record (R8).
 
-use super::{AckKey, AppendKey, BootId, CounterSet, Key, Time};
+use super::{AckKey, AppendKey, BootId, CounterSet, Key, Offset, Time};
 
 /// Generates unique keys for a hub's records, and timestamps that never decrease.
 #[derive(Debug)]
@@ -12,6 +12,7 @@ pub struct Proposer {
     /// append has not definitely failed.
     unresolved: CounterSet,
     last_time: Time,
+    emptied_at: Option<Offset>,
 }
 
 impl Proposer {
@@ -22,6 +23,7 @@ impl Proposer {
             next_counter: 1,
             unresolved: CounterSet::default(),
             last_time: Time(0),
+            emptied_at: None,
         }
     }
 
@@ -36,6 +38,7 @@ impl Proposer {
             ack: None,
             request: None,
             term: None,
+            emptied_at: None,
         }
     }
 
@@ -67,6 +70,7 @@ impl Proposer {
                 ack,
                 request: None,
                 term: None,
+                emptied_at: self.emptied_at,
             },
             self.last_time,
         )
@@ -86,6 +90,11 @@ impl Proposer {
     /// Advances the proposer's time to at least `time`, which comes from the clock or from the log.
     pub fn advance_time(&mut self, time: Time) {
         self.last_time = self.last_time.max(time);
+    }
+
+    /// Sets [`Key::emptied_at`] for all further keys.
+    pub fn set_emptied_at(&mut self, offset: Option<Offset>) {
+        self.emptied_at = offset;
     }
 
     /// Returns the latest time that was passed to `next_key` or `advance_time`.

@@ -3,7 +3,11 @@
 use std::cell::Cell;
 use std::time::{Duration, SystemTime};
 
+use oncewire_proxy::{LinkSpeed, SlowLink};
+use rustix::process::Signal;
+
 use super::*;
+use crate::cluster::nodes::{Cluster, Node};
 use crate::gateway::diagnostics::LoggedGateway;
 use crate::gateway::exactly_once::client::with;
 use crate::gateway::exactly_once::handler::Handler;
@@ -298,6 +302,65 @@ async fn concurrent_publishes(store: Store) {
     assert!((before..=emptied_after.get().unwrap() + 1).contains(&first));
     let expected = Vec::from_iter((first..acknowledged.get()).map(|it| json!(it.to_string())));
     assert_eq!(kept, expected);
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn what_a_stalled_gateway_takes_after_the_call_is_neither_kept_nor_acknowledged() {
+    let cluster = Cluster::with(SETTINGS);
+    let a = cluster.node("a").await;
+    let _makes_a_the_leader = a.reliable("ann").await;
+    let link = SlowLink::start(cluster.nats.address(0)).await.unwrap();
+    let url = format!("nats://{}", link.address());
+    let b = Node::start(cluster.serve("b").args(["--nats-url", &url])).await;
+    let mut bob = b.reliable("bob").await;
+    bob.request_ok(publish("g", 1, "before")).await;
+
+    // The delay makes the gateway read its client's socket before it learns of the call.
+    link.set_speed(LinkSpeed {
+        delay: Duration::from_secs(1),
+        bytes_per_second: None,
+    });
+    b.freeze().await;
+    assert_eq!(served(&empty_request(a.address, HUB)).await, "204");
+    bob.send(publish("g", 2, "late")).await;
+    b.signal(Signal::CONT);
+    assert_eq!(bob.read().await["event"], "disconnected");
+    link.set_speed(LinkSpeed::default());
+
+    let mut cy = b.reliable("cy").await;
+    cy.request_ok(publish("g", 1, "new")).await;
+    for node in [&a, &b] {
+        let listing = node.rest_request("GET", "groups/g/messages");
+        let page = listing.send_until_served().await.json();
+        assert_eq!(page["value"].as_array().unwrap().len(), 1, "{page}");
+        assert_eq!(page["value"][0]["data"], "new");
+    }
+}
+
+for_each_store!(
+    nothing_remains_of_the_sessions_that_publish_during_the_call,
+    super::busy_sessions
+);
+
+async fn busy_sessions(store: Store) {
+    let site = Site::start(store, SETTINGS).await;
+    let mut sockets = Vec::new();
+    for user in ["ann", "bob", "cy"] {
+        sockets.push(site.reliable(&Token::user(user)).await);
+    }
+    for socket in &mut sockets {
+        let publishes = (1..=200).map(|id| publish("g", id, "old"));
+        socket.send_together(publishes).await;
+    }
+
+    empty(&site).await;
+    for mut socket in sockets {
+        while socket.read().await["event"] != "disconnected" {}
+    }
+    send(&site, "g", "new").await;
+    assert_eq!(listed(&site, "groups/g/messages").await, ["new"]);
+    expect_balanced(&site).await;
 }
 
 #[tokio::test]

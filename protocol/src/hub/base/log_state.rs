@@ -17,9 +17,9 @@ pub struct LogState {
     pub applied_bytes: u64,
     /// The number of those records that are not upkeep.
     pub changes: u64,
-    /// The number of applied records that request an immediate erasure, as `Emptied` does.
+    /// The number of validated records that request an immediate erasure: `Emptied`, and those that it has overtaken.
     pub erasure_requests: u64,
-    /// The offset of the last record that has emptied the hub since this state was created or restored.
+    /// The offset of the last record that has emptied the hub.
     pub emptied_at: Option<Offset>,
     /// The fold's time when the hub was last emptied, if it has ever been.
     pub emptied_time: Option<Time>,
@@ -38,6 +38,18 @@ impl LogState {
         is_gone || self.appends.contains(key)
     }
 
+    /// Returns true if the hub has been emptied by a record that the proposer of `record` had not applied.
+    #[inline]
+    fn is_emptied_since(&self, record: &Record) -> bool {
+        record.key.emptied_at < self.emptied_at
+    }
+
+    /// Returns true if `record` is ignored because the hub has been emptied, which has ended its session (R17).
+    #[inline]
+    pub fn is_from_emptied_session(&self, record: &Record) -> bool {
+        self.is_emptied_since(record) && record.body.is_from_session()
+    }
+
     /// Restores the state from the hub part of a checkpoint taken at offset `applied`. That is `None` if a repair
     /// has made up the hub part, so that it includes no record.
     pub fn restore(applied: Option<Offset>, stored: &HubCheckpoint) -> Self {
@@ -46,8 +58,8 @@ impl LogState {
             applied_bytes: 0,
             changes: 0,
             erasure_requests: 0,
-            emptied_at: None,
             emptied_time: stored.emptied_time,
+            emptied_at: stored.emptied_at,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
             appends: AppendDedup::restore(&stored.proposers),
@@ -57,6 +69,7 @@ impl LogState {
     pub fn save(&self, checkpoint: &mut HubCheckpoint) {
         checkpoint.time = self.time;
         checkpoint.emptied_time = self.emptied_time;
+        checkpoint.emptied_at = self.emptied_at;
         checkpoint.nodes = self.nodes.to_checkpoint();
         checkpoint.resignation = self.nodes.resignation();
         checkpoint.proposers = self.appends.to_checkpoint();
@@ -79,7 +92,7 @@ impl LogState {
     /// `gone_boot` is the result of `boot_ended_by`.
     ///
     /// Fails if the record's boot may not write the log, if the record is a second copy, if it is from a
-    /// leader that has resigned since, or if it starts, ends or appoints a boot too late.
+    /// leader that has resigned since or a session of an emptied hub, or if it starts, ends or appoints a boot too late.
     #[inline]
     pub fn advance(
         &mut self,
@@ -90,6 +103,10 @@ impl LogState {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;
         self.changes += u64::from(!is_upkeep(&record.body));
+        // Even if it is ignored, the record may have brought some of the dropped contents back into the store.
+        if self.is_emptied_since(record) && may_have_content(&record.body) {
+            self.erasure_requests += 1;
+        }
         let boot = record.key.append.boot;
         if let Body::Cluster(ClusterRecord::NodeStarted(started)) = &record.body {
             if !self.nodes.start(offset, boot, started) {
@@ -105,6 +122,9 @@ impl LogState {
         if let Some(term) = record.key.term
             && self.nodes.has_resigned_since(term)
         {
+            return Err(IgnoreReason::ConditionFailed);
+        }
+        if self.is_from_emptied_session(record) {
             return Err(IgnoreReason::ConditionFailed);
         }
         if let Body::Cluster(ClusterRecord::Resigned { successor }) = record.body

@@ -277,6 +277,7 @@ impl MessageResolver {
             hub.state_charge.set(hub.state.application_bytes());
         }
         hub.proposer.advance_time(hub.state.time());
+        hub.proposer.set_emptied_at(hub.state.emptied_at());
         let applied = parts.hub.as_ref().map(|(applied, _)| *applied);
         let mut coverage = parts.coverage();
         for message in needed.messages.iter().flatten() {

@@ -261,7 +261,7 @@ impl HubState {
         self.log.changes
     }
 
-    /// Returns the number of records that have emptied the hub since the restore.
+    /// Returns the number of records that have requested an erasure since the restore.
     pub fn erasure_requests(&self) -> u64 {
         self.log.erasure_requests
     }
@@ -279,9 +279,14 @@ impl HubState {
         self.log.emptied_time >= Some(time)
     }
 
-    /// Returns the offset of the last record that has emptied the hub since the restore.
-    pub(super) fn emptied_at(&self) -> Option<Offset> {
+    /// Returns the offset of the last record that has emptied the hub.
+    pub fn emptied_at(&self) -> Option<Offset> {
         self.log.emptied_at
+    }
+
+    /// Replaces that offset. Only a repair does this, because it may know better than a fold that lacks records.
+    pub fn correct_emptied_at(&mut self, offset: Option<Offset>) {
+        self.log.emptied_at = offset;
     }
 
     /// Returns the fold's time: the latest record timestamp so far. In a shared log, only the records of live
@@ -316,6 +321,11 @@ impl HubState {
         self.log.is_late(key)
     }
 
+    /// Returns true if `record` would be ignored because the hub has been emptied, which has ended its session (R17).
+    pub fn is_from_emptied_session(&self, record: &Record) -> bool {
+        self.log.is_from_emptied_session(record)
+    }
+
     /// Returns the boot that is gone if `record` takes effect.
     pub fn boot_ended_by(&self, record: &Record) -> Option<BootId> {
         self.log.boot_ended_by(record)
@@ -348,6 +358,7 @@ mod tests {
                 ack: None,
                 request,
                 term: None,
+                emptied_at: None,
             },
             time: Time(time),
             sequence_ack: None,

@@ -204,8 +204,14 @@ impl Repair {
     }
 
     fn fold_behind_hole(&mut self, offset: Offset, mut record: Arc<Record>) {
+        // An `Emptied` record behind a hole may be a retry that had no effect, and the sessions that it seems to end may have
+        // gone on publishing. So their records are ignored only if the definitions confirm it.
+        let confirmed = self.definitions.emptied_at().filter(|at| *at <= offset);
+        let emptied_at = self.state.emptied_at().max(confirmed);
+        self.state.correct_emptied_at(emptied_at);
         if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body
             && !self.state.is_late(&record.key.append)
+            && !self.state.is_from_emptied_session(&record)
         {
             let time = self.state.time();
             self.state.streams.restore_start(streamed, offset, time);
@@ -223,6 +229,7 @@ impl Repair {
             }
             self.verdicts.check(state, entry, corrections)
         });
+        state.correct_emptied_at(emptied_at);
         if let Body::Subscription(SubscriptionRecord::Replayed(replayed)) = &record.body
             && verdict == Verdict::TakesEffect
         {

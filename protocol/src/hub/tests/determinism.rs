@@ -439,6 +439,7 @@ fn model_fold(log: &Log) -> Outcome {
     let mut sessions: BTreeMap<String, ModelSession> = BTreeMap::new();
     let mut notifications = Outcome::new();
     let mut hub = ModelHub::default();
+    let mut emptied_at = None;
     for (index, record) in log.iter().enumerate() {
         let Record {
             key:
@@ -462,6 +463,9 @@ fn model_fold(log: &Log) -> Outcome {
         if let Body::Cluster(ClusterRecord::Booted { .. }) = record.body {
             let shift = (hub.time.0 * 1_000).saturating_sub(offset_of(index).0);
             hub.shift = hub.shift.max(shift);
+        }
+        if record.key.emptied_at < emptied_at && body.is_from_session() {
+            continue;
         }
         if let Some(request) = request.filter(|request| requests.contains(&request.digest)) {
             hub.suppressed += u64::from(!refused.contains(&request.digest));
@@ -755,6 +759,7 @@ fn model_fold(log: &Log) -> Outcome {
                     }
                 }
                 hub.empty();
+                emptied_at = Some(offset_of(index));
             }
             Body::Command(CommandRecord::Closed {
                 selection,

@@ -10,6 +10,7 @@ mod cluster;
 mod commands;
 mod debts;
 mod determinism;
+mod emptying;
 mod eviction;
 mod extended;
 mod fingerprints;

@@ -405,6 +405,7 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
             ack: None,
             request: None,
             term: None,
+            emptied_at: None,
         },
         time: Time(0),
         sequence_ack: None,

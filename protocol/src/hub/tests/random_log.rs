@@ -296,6 +296,8 @@ pub(super) struct LogWriter {
     opened: BTreeMap<&'static str, Offset>,
     /// The offset of the last `Configured` record that took effect.
     configured_offset: Option<Offset>,
+    /// The offsets of the `Emptied` records, even of those that had no effect.
+    emptyings: Vec<Offset>,
     /// All epochs so far, whether current or not.
     epochs: Vec<ProducerEpoch>,
     /// The difference between a serial number and its offset.
@@ -324,6 +326,7 @@ impl LogWriter {
             proposer: Proposer::new(BootId(1)),
             opened: BTreeMap::new(),
             configured_offset: None,
+            emptyings: Vec::new(),
             epochs: vec![ProducerEpoch::FENCED],
             shift: 0,
             first_of_boot: 0,
@@ -588,8 +591,18 @@ impl LogWriter {
         });
         let (key, time) = self.proposer.next_key(Time(n * STEP_MS), ack);
         self.proposer.resolve(key.append.counter);
+        // Some records come from a gateway that has yet to apply the last `Emptied` record.
+        let unapplied = usize::from(n.is_multiple_of(5));
+        let emptied_at = self.emptyings.iter().rev().nth(unapplied).copied();
+        if body.empties_hub() {
+            self.emptyings.push(offset_of(self.log.len()));
+        }
         self.log.push(Arc::new(Record {
-            key: Key { request, ..key },
+            key: Key {
+                request,
+                emptied_at,
+                ..key
+            },
             time,
             sequence_ack,
             body,

@@ -24,7 +24,7 @@ pub struct DefinitionsCheckpoint {
     /// The revocations of users' tokens.
     #[n(3)]
     pub revocations: RevocationsCheckpoint,
-    /// The offset of the last record that has emptied the hub. May be `None` once the hub part includes that record.
+    /// The offset of the last record that has emptied the hub.
     #[n(4)]
     pub emptied_at: Option<Offset>,
 }

@@ -88,6 +88,9 @@ pub struct HubCheckpoint {
     /// The fold's time when the hub was last emptied, if it has ever been.
     #[n(20)]
     pub emptied_time: Option<Time>,
+    /// The offset of the last record that has emptied the hub.
+    #[n(21)]
+    pub emptied_at: Option<Offset>,
 }
 
 impl HubCheckpoint {

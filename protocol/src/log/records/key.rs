@@ -7,7 +7,8 @@ use crate::cbor;
 use crate::log::{BootId, Offset};
 use crate::wire::AckId;
 
-/// Identifies a record, so that the fold can ignore duplicates and the late records of a former leader.
+/// Identifies a record, so that the fold can ignore duplicates and the late records of a former leader or an
+/// emptied hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Key {
     /// Identifies the record among those of the boot that appended it. It stays the same when the append is
@@ -24,6 +25,10 @@ pub struct Key {
     /// the leader. The record is ignored if it has resigned since.
     #[n(3)]
     pub term: Option<Offset>,
+    /// The offset of the last `Emptied` record that the boot had applied completely, if any. A session's record is
+    /// ignored if the hub has been emptied since, because that has ended the session (R17).
+    #[n(4)]
+    pub emptied_at: Option<Offset>,
 }
 
 /// Identifies a client request with an ack id. Unique within the record's session.

@@ -365,6 +365,17 @@ impl Body {
         matches!(self, Self::Command(CommandRecord::Emptied { .. }))
     }
 
+    /// Returns true if the record passes on what a session has done, and would take effect even after that session's end.
+    /// Only a gateway that has applied the session's `Opened` record proposes such a record.
+    pub fn is_from_session(&self) -> bool {
+        match self {
+            Self::Session(SessionRecord::Joined { .. } | SessionRecord::Left { .. }) => true,
+            Self::Session(_) | Self::Cluster(_) => false,
+            Self::NotificationsSent(sent) => !sent.removed_for_watchers.is_empty(),
+            _ => self.connection_id().is_some(),
+        }
+    }
+
     /// Returns the reason in a `Refused` record, or `None` for other records.
     pub fn refusal(&self) -> Option<CommandRefusal> {
         if let Self::Command(CommandRecord::Refused(refusal)) = self {

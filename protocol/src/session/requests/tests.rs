@@ -234,6 +234,7 @@ fn append_all() -> impl FnMut(&Upstream, &BatchBuilder) -> Slot {
                 ack,
                 request: None,
                 term: None,
+                emptied_at: None,
             },
             time: Time(0),
             sequence_ack: None,

@@ -265,6 +265,9 @@ impl Oracle {
                     .push((offset, session.groups.clone()));
             }
         }
+        if self.emptied_at == Some(offset) {
+            self.presence.on_emptied();
+        }
     }
 
     fn apply_record(&mut self, offset: Offset, record: &Record, now_us: u64) -> Finding {
@@ -374,6 +377,9 @@ impl Oracle {
         }
         *resolved_below = key.resolved_below.max(*resolved_below);
         self.leaders.admit(offset, record)?;
+        if self.is_from_emptied_session(record) {
+            return Err(None);
+        }
         if let Some(request) = record.key.request {
             let forgotten = self
                 .repeatable_requests
@@ -415,6 +421,27 @@ impl Oracle {
             return Ok(Vec::new());
         };
         Ok(self.message_ids.insert(checked, rules, self.time))
+    }
+
+    /// Returns true if the record passes on what a session has done that had opened before the hub was last emptied. Unlike
+    /// the fold, this goes by the sessions, and not by the record's key.
+    fn is_from_emptied_session(&self, record: &Record) -> bool {
+        let is_emptied = |id: &ConnectionId| {
+            let session = self.sessions.get(id);
+            session.is_some_and(|session| Some(session.opened_at) < self.emptied_at)
+        };
+        match &record.body {
+            Body::NotificationsSent(sent) => {
+                let mut keys = sent.removed_for_watchers.iter();
+                keys.any(|key| is_emptied(&key.connection_id))
+            }
+            Body::Session(
+                SessionRecord::Joined { connection_id, .. }
+                | SessionRecord::Left { connection_id, .. },
+            ) => is_emptied(connection_id),
+            Body::Session(_) | Body::Cluster(_) => false,
+            body => body.connection_id().is_some_and(is_emptied),
+        }
     }
 
     fn apply_body(&mut self, offset: Offset, record: &Record, left_out: &[u32]) -> Finding {

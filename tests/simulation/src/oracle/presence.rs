@@ -105,6 +105,11 @@ impl Presence {
         Ok(Some(path))
     }
 
+    /// Drops the messages that are owed. None of them may be delivered afterwards.
+    pub fn on_emptied(&mut self) {
+        self.unsent.clear();
+    }
+
     pub fn on_configured(&mut self, rules: &Rules) {
         self.suspended
             .retain(|group| rule_for(rules, group).is_some());

@@ -97,11 +97,16 @@ impl Feature for Presence {
         }
     }
 
-    /// Completes a record. Does nothing unless it is a `NotificationsSent` record,
-    /// in which case the notifications that it lists are removed from the queues. If the record resumes a
-    /// group, that group's watchers have missed changes, so they get a new list of members.
+    /// Completes a record:
+    ///
+    /// * `Emptied` drops the notifications for watchers, so that no later watcher learns of the sessions that it has ended.
+    /// * `NotificationsSent` removes the notifications that it lists from the queues. If the record resumes a
+    ///   group, that group's watchers have missed changes, so they get a new list of members.
     #[inline]
     fn finish_record(&mut self, ctx: &mut ApplyContext) {
+        if ctx.record.body.empties_hub() {
+            return self.watcher_queue.remove_up_to(ctx.offset);
+        }
         let Body::NotificationsSent(sent) = &ctx.record.body else {
             return;
         };

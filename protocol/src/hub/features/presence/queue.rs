@@ -141,6 +141,17 @@ impl Queue {
         self.remove_entry(number);
     }
 
+    /// Removes the notifications of the records up to `offset`. A restored chunk may already have later ones.
+    pub fn remove_up_to(&mut self, offset: Offset) {
+        let removed = self
+            .numbers
+            .extract_if(.., |(_, key), _| key.offset <= offset);
+        let numbers: Vec<u64> = removed.map(|(_, number)| number).collect();
+        for number in numbers {
+            self.remove_entry(Some(number));
+        }
+    }
+
     /// Removes the notification that owes `watcher` the list of `group`, if there is one.
     pub fn remove_list(&mut self, watcher: &ConnectionId, group: &GroupName) {
         if let Some(number) = self.owed_lists.get(&(watcher.clone(), group.clone()))

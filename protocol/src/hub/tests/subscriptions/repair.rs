@@ -213,6 +213,34 @@ fn a_hub_stays_emptied_if_that_record_is_lost() {
 }
 
 #[test]
+fn a_repair_ignores_the_late_records_of_the_sessions_of_an_emptied_hub() {
+    for lost in 0..3 {
+        let mut world = with_history_and_ids();
+        let alice = world.open("alice");
+        let before = world.publish_filler();
+        let requests = [publish(1, "g", "late"), start("s"), part("s", 1, "late")];
+        world.send(&alice, requests);
+        let (_, late) = world.appends.pop_front().unwrap();
+        let emptied = world.log_end();
+        world.request(Action::Empty, None);
+        world.store();
+        let after = world.log_end();
+        // Another boot's, so that the gateway does not give up the late records before they are stored.
+        let mut filler = Record::clone(&world.log[before.0 as usize]);
+        filler.key.append.boot = BootId(u128::MAX);
+        world.log.push(Arc::new(filler));
+        world.log.extend(late);
+        world.commit_all();
+        let bob = world.open("bob");
+        exchange(&mut world, &bob, [publish(1, "g", "new")]);
+
+        let lost = [before, emptied, after][lost];
+        world.repair(&records([lost])).unwrap();
+        assert_eq!(world.history_of("g"), ["new"]);
+    }
+}
+
+#[test]
 fn a_retry_does_not_empty_a_hub_again_if_its_first_attempt_is_lost() {
     let mut world = with_history_and_ids();
     let first_attempt = world.log_end();
@@ -229,6 +257,24 @@ fn a_retry_does_not_empty_a_hub_again_if_its_first_attempt_is_lost() {
     let report = world.repair(&records([first_attempt])).unwrap();
     assert_eq!(report.subscriptions[0].kept, 2);
     assert_eq!(world.history_of("g"), ["0", "1"]);
+}
+
+#[test]
+fn a_session_that_has_outlived_a_retry_of_emptying_loses_nothing_if_the_first_attempt_is_lost() {
+    let mut world = with_history_and_ids();
+    let first_attempt = world.log_end();
+    world.request(Action::Empty, request_key(1));
+    world.commit_all();
+    let alice = world.open("alice");
+    let mut retry = Record::clone(&world.log[first_attempt.0 as usize]);
+    retry.key.append.boot = BootId(u128::MAX);
+    world.log.push(Arc::new(retry));
+    world.commit_all();
+    world.create("q", over("g"));
+    exchange(&mut world, &alice, [publish(1, "g", "7")]);
+
+    world.repair(&records([first_attempt])).unwrap();
+    assert_eq!(world.drain("q"), [7]);
 }
 
 /// What a run of `busy_world` has done to one job.

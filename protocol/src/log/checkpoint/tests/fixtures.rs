@@ -23,10 +23,15 @@ fn the_encoding_of_the_hub_part_is_stable() {
         chunk_offsets: hub().chunk_offsets,
         ..HubCheckpoint::default()
     };
+    let emptied = HubCheckpoint {
+        emptied_at: Some(Offset(2)),
+        ..bare.clone()
+    };
     let parts = [
         ("full", hub()),
         ("bare", bare),
         ("silent-worker", hub_with_silent_worker()),
+        ("emptied", emptied),
     ];
     check(
         "hub-parts.txt",
@@ -174,6 +179,7 @@ pub(super) fn hub() -> HubCheckpoint {
     HubCheckpoint {
         time: Time(5),
         emptied_time: None,
+        emptied_at: None,
         proposers: vec![AppliedAppends {
             boot,
             resolved_below: 4,

@@ -314,6 +314,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             open_streams: Vec::new(),
             stream_ends: Vec::new(),
             resignation: None,
+            emptied_at: None,
             pending_cancels: Vec::new(),
             finished_streams: Vec::new(),
             rules: Default::default(),

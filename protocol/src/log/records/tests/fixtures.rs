@@ -664,6 +664,7 @@ pub(super) fn fixture_record(
         ack,
         request: None,
         term: None,
+        emptied_at: None,
     };
     Record {
         key,

@@ -165,9 +165,10 @@ fn key() -> impl Strategy<Value = Key> {
         option::of(ack),
         option::weighted(0.2, request),
         option::weighted(0.2, any::<u64>()),
+        option::weighted(0.2, any::<u64>()),
     );
     (any::<u128>(), any::<u64>(), any::<u64>(), keys).prop_map(
-        |(boot, counter, resolved_below, (ack, request, term))| Key {
+        |(boot, counter, resolved_below, (ack, request, term, emptied_at))| Key {
             append: AppendKey {
                 boot: BootId(boot),
                 counter,
@@ -176,6 +177,7 @@ fn key() -> impl Strategy<Value = Key> {
             ack,
             request,
             term: term.map(Offset),
+            emptied_at: emptied_at.map(Offset),
         },
     )
 }
