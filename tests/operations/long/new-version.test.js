@@ -400,7 +400,8 @@ async function storedHubs({ dataFolder }) {
   const hashes = {};
   const options = { recursive: true, withFileTypes: true };
   for (const entry of await readdir(`${dataFolder}/hubs`, options)) {
-    if (!entry.isFile() || ["meta", "definitions"].includes(entry.name)) continue;
+    if (!entry.isFile() || ["meta", "definitions"].includes(entry.name))
+      continue;
     const file = `${entry.parentPath}/${entry.name}`;
     const hash = createHash("sha256").update(await readFile(file));
     hashes[file] = hash.digest("hex");
