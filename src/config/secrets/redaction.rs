@@ -104,7 +104,7 @@ fn is_authority(text: &str) -> bool {
     let is_host = |host: &str| {
         let is_name = host.contains('.') || host == "localhost";
         let is_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-        is_ip || is_name && is_plain(host) && !host.contains('/')
+        is_ip || (is_name && is_plain(host) && !host.contains('/'))
     };
     if is_host(text) {
         return true;

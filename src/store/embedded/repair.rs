@@ -122,8 +122,12 @@ impl OfflineStore {
         let mut total = HUB_OVERHEAD_BYTES + page_bytes.map(in_blocks).sum::<u64>();
         for change in &repaired.checkpoint {
             if let CheckpointChange::Save { key, bytes, .. } = change {
-                let copies = 1 + u64::from(key.starts_with(definitions::KEY_PREFIX));
-                total += copies * ((key.len() + bytes.len()) as u64 + ENTRY_OVERHEAD_BYTES);
+                let entry_bytes = (key.len() + bytes.len()) as u64 + ENTRY_OVERHEAD_BYTES;
+                total += entry_bytes;
+                // The file `definitions` has this entry too.
+                if key.starts_with(definitions::KEY_PREFIX) {
+                    total += entry_bytes;
+                }
             }
         }
         for copy in segment_copies(&self.directory.hub_path(hub), report) {
