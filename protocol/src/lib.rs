@@ -88,7 +88,7 @@
 //! * It is a renewal whose `connect` event had a connection state that has been revoked or replaced since (R16).
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * In a shared log, the gateway that wrote it is gone, or wrote it as the leader and has resigned since.
-//! * It passes on what a session has done, and the hub has been emptied since it was proposed (R17).
+//! * It passes on what a session has done, and its gateway had not applied the last `Emptied` record (R17).
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease
 //!   that a worker settles or writes a stream under, or that the messages to replay are dead.
 //! * It leases a message while the stream of an earlier attempt is open.

@@ -17,7 +17,8 @@ pub struct LogState {
     pub applied_bytes: u64,
     /// The number of those records that are not upkeep.
     pub changes: u64,
-    /// The number of validated records that request an immediate erasure: `Emptied`, and those that it has overtaken.
+    /// The number of validated records that request an immediate erasure: `Emptied`, and later records with content
+    /// that were proposed before it was applied.
     pub erasure_requests: u64,
     /// The offset of the last record that has emptied the hub.
     pub emptied_at: Option<Offset>,
@@ -38,16 +39,16 @@ impl LogState {
         is_gone || self.appends.contains(key)
     }
 
-    /// Returns true if the hub has been emptied by a record that the proposer of `record` had not applied.
+    /// Returns true if `record` was proposed before its gateway had applied the last record that has emptied the hub.
     #[inline]
-    fn is_emptied_since(&self, record: &Record) -> bool {
+    fn is_proposed_before_emptying(&self, record: &Record) -> bool {
         record.key.emptied_at < self.emptied_at
     }
 
     /// Returns true if `record` is ignored because the hub has been emptied, which has ended its session (R17).
     #[inline]
     pub fn is_from_emptied_session(&self, record: &Record) -> bool {
-        self.is_emptied_since(record) && record.body.is_from_session()
+        self.is_proposed_before_emptying(record) && record.body.is_from_session()
     }
 
     /// Restores the state from the hub part of a checkpoint taken at offset `applied`. That is `None` if a repair
@@ -92,7 +93,8 @@ impl LogState {
     /// `gone_boot` is the result of `boot_ended_by`.
     ///
     /// Fails if the record's boot may not write the log, if the record is a second copy, if it is from a
-    /// leader that has resigned since or a session of an emptied hub, or if it starts, ends or appoints a boot too late.
+    /// leader that has resigned since, if it is from a session that the hub's emptying has ended, or if it starts,
+    /// ends or appoints a boot too late.
     #[inline]
     pub fn advance(
         &mut self,
@@ -104,7 +106,7 @@ impl LogState {
         self.applied_bytes += record.encoded_bytes() as u64;
         self.changes += u64::from(!is_upkeep(&record.body));
         // Even if it is ignored, the record may have brought some of the dropped contents back into the store.
-        if self.is_emptied_since(record) && may_have_content(&record.body) {
+        if self.is_proposed_before_emptying(record) && may_have_content(&record.body) {
             self.erasure_requests += 1;
         }
         let boot = record.key.append.boot;

@@ -62,7 +62,7 @@ pub enum IgnoreReason {
     DuplicateAckId,
     /// The boot that proposed the record is gone, or has not joined the log.
     GoneBoot,
-    /// The record carries a condition that no longer holds.
+    /// The record carries a condition that no longer holds, or is from a session that the hub's emptying has ended.
     ConditionFailed,
     /// The record's message id has been used, its producer epoch is not current, or it is not the next step
     /// of its stream.

@@ -284,7 +284,7 @@ impl HubState {
         self.log.emptied_at
     }
 
-    /// Replaces that offset. Only a repair does this, because it may know better than a fold that lacks records.
+    /// Replaces [`Self::emptied_at`]. Only a repair does this, because it may know better than a fold that lacks records.
     pub fn correct_emptied_at(&mut self, offset: Option<Offset>) {
         self.log.emptied_at = offset;
     }

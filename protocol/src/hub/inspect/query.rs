@@ -42,8 +42,11 @@ impl Hub {
         self.role.leads(&self.state)
     }
 
-    /// Returns the number of requests for an immediate erasure since the restore. Emptying the hub makes one, and so does
-    /// the removal of each notification for an event handler that has outlived that.
+    /// Returns the number of requests for an immediate erasure since the restore. Each of these makes one:
+    ///
+    /// * A record that empties the hub.
+    /// * A later record with content, if it was proposed before its gateway had applied that one.
+    /// * The removal of a notification for an event handler that has outlived the emptying.
     pub fn erasure_requests(&self) -> u64 {
         self.state.erasure_requests()
             + self.features.webhooks.erasure_requests()

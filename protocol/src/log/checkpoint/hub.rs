@@ -85,10 +85,11 @@ pub struct HubCheckpoint {
     /// The revocations of users' tokens.
     #[n(19)]
     pub revocations: RevocationsCheckpoint,
-    /// The fold's time when the hub was last emptied, if it has ever been.
+    /// The fold's time when the hub was last emptied, if it has ever been. It tells which notifications have outlived
+    /// that, because a `disconnected` notification has a time but no offset.
     #[n(20)]
     pub emptied_time: Option<Time>,
-    /// The offset of the last record that has emptied the hub.
+    /// The offset of the last record that has emptied the hub. It tells which records of sessions are ignored (R17).
     #[n(21)]
     pub emptied_at: Option<Offset>,
 }

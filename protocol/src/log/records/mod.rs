@@ -366,7 +366,8 @@ impl Body {
     }
 
     /// Returns true if the record passes on what a session has done, and would take effect even after that session's end.
-    /// Only a gateway that has applied the session's `Opened` record proposes such a record.
+    /// Presence messages count too. Only a gateway that has applied the session's `Opened` record proposes such a record, so
+    /// the records of a session that opens after an `Emptied` record always name that one (R17).
     pub fn is_from_session(&self) -> bool {
         match self {
             Self::Session(SessionRecord::Joined { .. } | SessionRecord::Left { .. }) => true,

@@ -105,7 +105,8 @@ impl Feature for Presence {
     #[inline]
     fn finish_record(&mut self, ctx: &mut ApplyContext) {
         if ctx.record.body.empties_hub() {
-            return self.watcher_queue.remove_up_to(ctx.offset);
+            self.watcher_queue.remove_up_to(ctx.offset);
+            return;
         }
         let Body::NotificationsSent(sent) = &ctx.record.body else {
             return;
