@@ -22,7 +22,7 @@ pub const KEY_PREFIX: &str = "definitions";
 /// Reads the copy in a hub's directory. Returns `None` if there is none, and fails if any of it is damaged.
 pub fn read_copy(disk: &dyn Disk, directory: &Path) -> Result<Option<StoredMeta>> {
     let path = directory.join(DEFINITIONS_FILE);
-    if !path.exists() {
+    if !path.try_exists().with_path(&path)? {
         return Ok(None);
     }
     let copy = StoredMeta::read_file(disk, &path)?;
@@ -78,7 +78,7 @@ pub fn update_copy(
 /// Removes the copy durably, if there is one.
 pub fn remove_copy(disk: &dyn Disk, directory: &Path) -> Result<()> {
     let path = directory.join(DEFINITIONS_FILE);
-    if !path.exists() {
+    if !path.try_exists().with_path(&path)? {
         return Ok(());
     }
     disk.remove(&path).with_path(&path)?;
