@@ -23,6 +23,7 @@ const RIGHTS = { event: "rights", group: "g" };
 const GAP = { event: "gap", reader: "r" };
 const READY = { event: "ready", reader: "r" };
 const END = { event: "end", reader: "r" };
+const LEFT = { event: "left", reader: "r" };
 const HANDLE = { event: "open", reader: "h", group: "g", isHandle: true };
 const HANDLE_GAP = { event: "gap", reader: "h" };
 const PART = { stream: "s" };
@@ -99,6 +100,16 @@ const REJECTED = {
     /missed 2/,
     [sent(1), sent(2), sent(3), READY, got(1), got(3)],
     REWOUND,
+  ],
+  "a hole in what a token brings back after a leave": [
+    /missed 4/,
+    [END, LEFT, read(3), sent(4), read(5)],
+    STRICT,
+  ],
+  "a hole after a join that follows a leave": [
+    /missed 4/,
+    [END, read(3), READY, sent(4), read(5)],
+    STRICT,
   ],
   "a gap that precedes the loss": [
     /missed 3/,
@@ -300,6 +311,18 @@ const ACCEPTED = {
     { first: [] },
   ],
   "nothing between a leave and a join": [[END, sent(3), READY, read(4)]],
+  "nothing between a message that was under way at a leave, and a join": [
+    [END, read(3), sent(4), READY, read(5)],
+    STRICT,
+  ],
+  "nothing after a message that a leave's ack has overtaken": [
+    [END, sent(3), LEFT, got(3), sent(4), read(5)],
+    STRICT,
+  ],
+  "the last ones of equal messages, if a token undoes a leave": [
+    [END, LEFT, equal(3, 3), got(3), read(4)],
+    STRICT,
+  ],
   "an invalid publish that fails alone": [
     [INVALID, publish(3), ends(0, "BadRequest"), logged(3), acked(3)],
   ],

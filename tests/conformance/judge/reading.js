@@ -72,7 +72,19 @@ function isOwed(reader, message, { previous, next }, run) {
   const joinedAt = reader.ready.findLast((time) => time < message.sentAt);
   if (joinedAt !== undefined && staysFrom(joinedAt)) return true;
   if (!reader.isStrict || !previous || !staysFrom(previous.time)) return false;
-  return isInRewind(message, reader.received[0].message, run);
+  const leftAt = leftBefore(reader, next.time);
+  const isAfterLeave = (one) => one.message.sentAt > leftAt;
+  // A message that was under way at a leave does not show that the reader is back in its group.
+  if (!isAfterLeave(previous)) return false;
+  return isInRewind(message, reader.received.find(isAfterLeave).message, run);
+}
+
+/** Returns when the reader's last leave before `time` is known to have been executed, or -1 without such a leave. */
+function leftBefore(reader, time) {
+  const calledAt = reader.end.findLast((endAt) => endAt < time);
+  if (calledAt === undefined) return -1;
+  const answers = [...reader.left, ...reader.ready];
+  return Math.min(...answers.filter((answeredAt) => answeredAt > calledAt));
 }
 
 /** Returns true if a rewind that begins with `first` must also have `message`, which is later. */

@@ -77,6 +77,7 @@ export class Run {
       case "ready":
       case "gap":
       case "end":
+      case "left":
         reader()[event].push(time);
         break;
       case "session":
@@ -122,6 +123,7 @@ export class Run {
       ready: [],
       gap: [],
       end: [],
+      left: [],
     });
   }
 

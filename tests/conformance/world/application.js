@@ -213,8 +213,10 @@ export class Application {
     const what = `the ${command} of ${group}`;
     const lacksRole = world.rights[group] === "named";
     this.#request(command, { group }, what, (outcome) => {
+      const isLatest = call === reader.callCount;
+      const isAnswered = outcome !== "unknown";
+      if (command === "leave" && isLatest && isAnswered) reader.onLeft();
       if (outcome === "acknowledged") {
-        const isLatest = call === reader.callCount;
         if (command === "join" && isLatest && !reader.isOwed) reader.onReady();
         return;
       }

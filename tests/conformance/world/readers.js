@@ -45,6 +45,10 @@ class Reader {
     this.#record("end", "is owed nothing more");
   }
 
+  onLeft() {
+    this.#record("left", "has the answer to its leave");
+  }
+
   #record(event, text) {
     this.#world.record({ event, reader: this.name });
     this.#world.note(`  ${this.name} ${text}`);
