@@ -47,6 +47,10 @@ export class Question {
     const queue = await createQueue();
     const reader = new OncewireClient({ getUrl: () => queue.url });
     this.#reader = reader;
+    reader.on("gap", () => {
+      this.#failure ??= "the reader may have missed the answer";
+      this.onChange();
+    });
     this.workers = WORKER_NAMES.map(
       (name) => new Supervisor(name, queue, this.onChange),
     );
