@@ -1,5 +1,5 @@
 //! Reads PEM files as OpenSSL does. The parser in rustls silently skips a certificate or key that follows a byte
-//! order mark, or that starts on the last line of the previous one.
+//! order mark, or that does not start a line.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,9 +20,9 @@ pub enum PemError {
         /// The I/O error.
         source: io::Error,
     },
-    /// One line ends a certificate or key, and begins the next.
+    /// A certificate or key begins in the middle of a line, such as the last line of the previous one.
     #[error(
-        "two certificates or keys in {} are joined without a line break: each -----BEGIN must start a line",
+        "two certificates or keys in {} are joined without a line break, or one is indented: each -----BEGIN must start a line",
         .0.display()
     )]
     Joined(PathBuf),
@@ -61,5 +61,7 @@ fn without_byte_order_marks(mut bytes: &[u8]) -> Vec<u8> {
 }
 
 fn is_joined(line: &[u8]) -> bool {
-    line.starts_with(b"-----END ") && memmem::find(line, b"-----BEGIN ").is_some()
+    let is_comment = line.starts_with(b"#");
+    let begin = memmem::rfind(line, b"-----BEGIN ");
+    !is_comment && begin.is_some_and(|at| at > 0)
 }

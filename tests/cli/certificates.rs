@@ -298,7 +298,7 @@ fn files_that_are_joined_without_a_line_break_are_refused_with_that_reason() {
     let site = Site::new();
     let chain = site.chain(VALID, VALID);
     let joined = |between| chain.replace("\n-----BEGIN", &format!("{between}-----BEGIN"));
-    for between in ["", " ", MARK] {
+    for between in ["", " ", MARK, "\n "] {
         site.write("cert.pem", &joined(between));
         let message = site.check_error();
         assert!(message.contains(&format!("cert.pem {JOINED}")), "{message}");
