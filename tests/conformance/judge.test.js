@@ -143,6 +143,11 @@ const REJECTED = {
     /h was told of a gap without a cause/,
     [HANDLE, HANDLE_GAP, GAP],
   ],
+  "a gap of a token's handle that was opened after the loss": [
+    /h was told of a gap without a cause/,
+    [LOSS, HANDLE, HANDLE_GAP, read(3)],
+    IN_TOKEN,
+  ],
   "a gap after a restart in one session": [
     /without a cause/,
     [STOP, START, GAP],
@@ -262,6 +267,10 @@ const ACCEPTED = {
   "a gap in a group whose join was unanswered at the loss": [
     [read(1), LOSS, sent(2), GAP, READY, read(3)],
     { first: [] },
+  ],
+  "a gap of a token's handle that had no place at the loss": [
+    [HANDLE, LOSS, HANDLE_GAP, read(3)],
+    IN_TOKEN,
   ],
   "a gap beyond history": [
     [LOSS, [3, 4, 5, 6].map((id) => sent(id)), GAP, read(7)],

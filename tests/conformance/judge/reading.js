@@ -134,6 +134,10 @@ function causeOf(reader, time, run) {
   if (isJoining && lastMessageOf(reader, loss.time)) {
     return "a join that was unanswered at the loss";
   }
+  // It reads such a group at once, but has a place only when it is ready.
+  const isTokensHandle = reader.isHandle && group.inToken;
+  const isOpening = reader.time < loss.time && loss.time < readyAt(reader);
+  if (isTokensHandle && isOpening) return "a handle without a place";
 
   const needed = ["history"];
   if (group.inToken) needed.push("tokenHistory");
