@@ -373,7 +373,14 @@ impl Body {
             Self::Session(SessionRecord::Joined { .. } | SessionRecord::Left { .. }) => true,
             Self::Session(_) | Self::Cluster(_) => false,
             Self::NotificationsSent(sent) => !sent.removed_for_watchers.is_empty(),
-            _ => self.connection_id().is_some(),
+            Self::Message(_)
+            | Self::Command(_)
+            | Self::Webhook(_)
+            | Self::Ack(_)
+            | Self::History(_)
+            | Self::Subscription(_)
+            | Self::Configured(_)
+            | Self::Producer(_) => self.connection_id().is_some(),
         }
     }
 
