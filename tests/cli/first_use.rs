@@ -30,7 +30,7 @@ fn a_host_name_is_accepted_as_a_listen_address() {
         "--listen",
         "7080",
     ]));
-    assert!(message.contains("localhost:7080"), "{message}");
+    assert!(message.contains("127.0.0.1:7080"), "{message}");
 }
 
 #[test]

@@ -29,6 +29,15 @@ async fn no_file_or_directory_of_a_backup_is_read_through_a_link() {
     let backup = place_with_a_page().await.back_up().await;
     let target = Place::on_disk("");
     let mut entries = files_in(&backup.path("data"));
+    // No command fails for the lack of this second copy.
+    let copy = backup.path("data/hubs/chat/definitions");
+    entries.retain(|entry| *entry != copy);
+    let moved = replace_by_link(&backup, &copy);
+    let said = ["definitions is a symbolic link"];
+    backup.expect("log verify", 0, &said).await;
+    fs::remove_file(&copy).unwrap();
+    fs::rename(moved, copy).unwrap();
+
     for directory in ["data/hubs", "data/hubs/chat", "data/hubs/chat/pages"] {
         entries.push(backup.path(directory));
     }
