@@ -7,7 +7,7 @@ import threading
 import pytest
 from device import JOIN, SEND, joined, read
 from oncewire_client import AsyncClient, Hub, Message, Refused, Unauthorized
-from oncewire_client._client import session
+from oncewire_client._client import groups, session
 from oncewire_client._client.inbox import Inbox
 from oncewire_client._client.link import CLOSE_TO_RESUME
 from oncewire_client._client.socket import SUBPROTOCOL
@@ -463,6 +463,51 @@ def test_leaving_forgets_the_group(device, admin):
     reader.leave()
     until(lambda: not admin.request("GET", "groups/room.a/connections")["value"])
     assert rest_of(client.group("room.a"), admin, "room.a") == []
+
+
+def leave_after_two(device, admin):
+    """Reads 1 and 2 of `room.a`, and leaves it before 3 is sent."""
+    client = device.start()
+    send(admin, "room.a", 1, 2)
+    reader = client.group("room.a", rewind=100)
+    assert read(reader, 2) == [1, 2]
+    reader.leave()
+    # Its ack follows that of the leave.
+    client.publish("plain", 1)
+    send(admin, "room.a", 3)
+    return client
+
+
+@pytest.mark.parametrize("rewind", [100, "15m"])
+def test_a_rewind_after_leaving_is_a_gap_and_repeats_nothing(device, admin, rewind):
+    reader = leave_after_two(device, admin).group("room.a", rewind=rewind)
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 1)
+
+
+def test_a_later_run_knows_that_the_group_was_left(device, admin, access):
+    client = leave_after_two(device, admin)
+    with device.lost_session():
+        client.close()
+    reader = device.connect().group("room.a", rewind=100)
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 1)
+
+
+def test_a_rewind_from_a_position_applies_after_leaving(device, admin):
+    client = leave_after_two(device, admin)
+    position = admin.history("room.a")["end"]
+    send(admin, "room.a", 4)
+    reader = client.group("room.a", rewind=position)
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([4], 0)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(2, ([1], 0)), (1, ([], 1))])
+def test_each_rewind_is_a_gap_once_too_many_groups_were_left(
+    device, admin, monkeypatch, limit, expected
+):
+    monkeypatch.setattr(groups, "LEFT_MAX", limit)
+    send(admin, "room.b", 1)
+    reader = leave_after_two(device, admin).group("room.b", rewind=100)
+    assert (rest_of(reader, admin, "room.b"), reader.gaps) == expected
 
 
 def test_a_refused_leave_is_logged(device, caplog):

@@ -225,9 +225,10 @@ class AsyncClient:
         the group has a reader.
 
         The reader goes on from its place in the store. Without one, it begins with
-        `rewind`: a count, a time such as "15m", or a position. `metadata` is the
-        member's state for presence. The reader calls `on_gap()` where messages may be
-        missing, before it gives you the next one.
+        `rewind`: a count, a time such as "15m", or a position. If you have read and
+        left the group, a count or a time brings a gap instead, because it could repeat
+        messages. `metadata` is the member's state for presence. The reader calls
+        `on_gap()` where messages may be missing, before it gives you the next one.
         """
         # The store keeps names in UTF-8, and uses the empty one for `messages()`.
         if not isinstance(name, str) or not name.encode():

@@ -71,6 +71,8 @@ class Group:
     """The first reader's `rewind`, until its first message arrives."""
     is_added_by_server: bool = False
     """True if the client may have no role to join, and must then wait for the server."""
+    has_had_history: bool = False
+    """True once the inbox has had a message that a rewind could bring again."""
 
     def __post_init__(self) -> None:
         """Restores the types that JSON has lost."""
@@ -196,7 +198,9 @@ class Group:
         if place and self.place and not self.place.is_before(place):
             return False
         self.enter(inbox)
-        self.place = place or self.place
+        if place:
+            self.place = place
+            self.has_had_history = True
         return True
 
     def _begin_rewind(self, first: Place | None, inbox: Inbox) -> bool:

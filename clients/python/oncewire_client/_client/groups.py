@@ -21,6 +21,8 @@ JOINS_MAX = 100
 # The joins in flight, once a socket has ended with more. A full outbox would otherwise
 # end each further session in the same way.
 SLOW_JOINS_MAX = 8
+# The store remembers no further groups that were left, and assumes that all were.
+LEFT_MAX = 10_000
 
 
 class Groups:
@@ -32,6 +34,8 @@ class Groups:
         self._next_ack_id = next_ack_id
         self._groups = {name: Group(**row) for name, row in store.load("group").items()}
         self._changed: set[str] = set()
+        self._left = set(store.load("left"))
+        """The groups that were left after a message, which a rewind could repeat."""
         self._position: str = store.load("groups").get("position", "")
         """The position in the session's `connected`. A restore ends all sessions, so
         each message has this epoch.
@@ -74,6 +78,9 @@ class Groups:
                 group.interrupt()
 
     def leave(self, name: str) -> None:
+        if self._edit(name).has_had_history and len(self._left) < LEFT_MAX:
+            self._left.add(name)
+            self._store.save("left", name, True)
         self._groups[name] = Group(name, Wish.LEAVE, State.LEFT)
         self._changed.add(name)
         self._metadata.pop(name, None)
@@ -226,6 +233,9 @@ class Groups:
     def _on_joined(self, group: Group, ack: Frame, sequence_id: int) -> None:
         self._finish(group.name)
         self._members.add(group.name)
+        if ack.get("rewound") and self._rewind_could_repeat(group):
+            # The group then gets a gap, and a place that drops the rewound messages.
+            ack = ack | {"rewound": 0, "complete": False}
         if self._awaits_ack(group):
             group.on_awaited_ack(ack, self._inbox)
         else:
@@ -233,6 +243,12 @@ class Groups:
         group.is_added_by_server = False
         if group.state is State.INTERRUPTED:
             self._due.add(group.name)
+
+    def _rewind_could_repeat(self, group: Group) -> bool:
+        """With a position, the application itself says which messages it has had."""
+        if not group.rewind or _is_position(group.rewind):
+            return False
+        return group.name in self._left or len(self._left) >= LEFT_MAX
 
     def _on_left(self, group: Group, error: str | None, reason: str) -> None:
         self._finish(group.name)
