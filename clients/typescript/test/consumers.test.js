@@ -369,26 +369,55 @@ describe("a consumer's rewind", CONCURRENT, () => {
     await consumer.assertOrders(numbers(3));
   });
 
-  test("is not overtaken by a live message of the token's group", async (t) => {
-    const consumer = await Consumer.create(t, { how: "both" });
-    await consumer.send(1, 2);
+  /** Joins a token's group. The gateway gets that join after `send`, whose last order is 3. */
+  async function joinAfter(consumer, options, send) {
     await consumer.start();
     let isSent = false;
     consumer.relay.up = (frame) => {
       if (frame.type !== "joinGroup") return frame;
       isSent = true;
     };
-    const joined = consumer.join(REWIND);
+    const joined = consumer.join(options);
     await until("the join's frame", () => isSent);
-    await consumer.send(3);
+    await send();
     await until("the order 3", () => consumer.hasReceived(3));
     consumer.relay.mend();
     consumer.relay.cut();
     await joined;
+  }
+
+  test("is not overtaken by a live message of the token's group", async (t) => {
+    const consumer = await Consumer.create(t, { how: "both" });
+    await consumer.send(1, 2);
+    await joinAfter(consumer, REWIND, () => consumer.send(3));
     await consumer.send(4);
     await consumer.assertOrders(numbers(4));
     assert.deepEqual(consumer.gaps, []);
   });
+
+  for (const rewind of [100, 3, "15m"]) {
+    test(`of ${rewind} is no gap if it begins with the first live message of the token's group`, async (t) => {
+      const consumer = await Consumer.create(t, { how: "both" });
+      await joinAfter(consumer, { rewind }, () => consumer.send(1, 2, 3));
+      await consumer.send(4);
+      await consumer.assertOrders(numbers(4));
+      assert.deepEqual(consumer.gaps, []);
+    });
+  }
+
+  for (const isTransaction of [false, true]) {
+    test(`is a gap if it lacks a live message of the token's group${isTransaction ? ", also within a transaction" : ""}`, async (t) => {
+      const consumer = await Consumer.create(t, { how: "both" });
+      const { group } = consumer;
+      const messages = numbers(3).map((json) => ({ group, data: { json } }));
+      await joinAfter(consumer, { rewind: 2 }, () =>
+        isTransaction ? hub.transaction(messages) : consumer.send(1, 2, 3),
+      );
+      await consumer.send(4);
+      await consumer.assertOrders([2, 3, 4]);
+      assert.deepEqual(consumer.gaps, [group]);
+    });
+  }
 
   test("repeats nothing if the client stops before its store has the first commit", async (t) => {
     const consumer = await Consumer.create(t);

@@ -16,7 +16,8 @@ export interface Place extends Position {
   readonly seen?: number;
   /**
    * Set until the reader's first message. It is the rewind that the reader's join
-   * has asked for, and `revision` is that of the join.
+   * has asked for, and `revision` is that of the join. With a `part`, the place is
+   * instead that of the first live message that was dropped for this rewind.
    */
   readonly rewind?: string;
 }
@@ -35,10 +36,13 @@ export function formatPosition({ epoch, revision, part }: Position): string {
 /** Whether `position` is new to a reader at `place`. */
 export function isBeyond(position: Position, place: Place): boolean {
   if (place.rewind !== undefined || position.epoch !== place.epoch) return true;
-  if (position.revision !== place.revision) {
-    return position.revision > place.revision;
-  }
-  return (position.part ?? Infinity) > (place.part ?? Infinity);
+  return follows(position, place);
+}
+
+/** Ignores the epochs. */
+function follows(one: Position, other: Position): boolean {
+  if (one.revision !== other.revision) return one.revision > other.revision;
+  return (one.part ?? Infinity) > (other.part ?? Infinity);
 }
 
 /**
@@ -48,6 +52,12 @@ export function isBeyond(position: Position, place: Place): boolean {
 export function precedesRewind(live: Position, place: Place): boolean {
   if (place.rewind === undefined || place.seen === undefined) return false;
   return live.epoch === place.epoch && live.revision <= place.seen;
+}
+
+/** Returns the place of a reader that drops a message which `precedesRewind`. */
+export function placeOwed(live: Position, place: Place): Place {
+  const isFirst = place.part === undefined;
+  return isFirst ? { ...place, ...live } : place;
 }
 
 /** Returns the place of a reader that gets the message at `position`. */
@@ -65,7 +75,7 @@ export function placeAfter(position: Position, previous?: Place): Place {
 export function skipsStart(first: Position, place: Place): boolean {
   const isRelative = /^\d+[smh]?$/.test(place.rewind ?? "");
   const isContinued = place.seen !== undefined;
-  return isRelative && isContinued && first.revision > place.revision;
+  return isRelative && isContinued && follows(first, place);
 }
 
 /**

@@ -6,6 +6,7 @@ import {
   parsePosition,
   type Place,
   placeAfter,
+  placeOwed,
   type Position,
   precedesRewind,
   skipsStart,
@@ -145,7 +146,10 @@ export class Reader {
     if (this.state === "joining") return false;
     if (rewind && rewind.readerId !== this.id) return false;
     const { place } = this;
-    if (place && !rewind && precedesRewind(position, place)) return false;
+    if (place && !rewind && precedesRewind(position, place)) {
+      this.place = placeOwed(position, place);
+      return false;
+    }
     if (place && !rewind?.mayRepeat && !isBeyond(position, place)) return false;
     if (place && skipsStart(position, place)) this.noteGap();
     this.place = placeAfter(position, place);
