@@ -371,6 +371,7 @@ export class OncewireClient {
    * throws the same error. See also the event `gap`.
    */
   messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
+    this.#reporter.onMessagesCalled();
     // The store, which may have gaps of the previous client, is read by then.
     this.#started.promise.then(() => this.#groups.onMessagesCalled(), ignore);
     return cancellable((signal) => this.#messages(signal));

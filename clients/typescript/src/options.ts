@@ -265,7 +265,8 @@ export interface ClientEvents {
    * The session can't be resumed, and its undelivered messages are gone. The
    * client opens a new one, and continues its `groups`. Nothing continues sends
    * to the user or the connection, or a group that your server has added the
-   * session to. Without a listener, a warning goes to the console.
+   * session to. Only `messages()` reads those. Once you have called it, a loss
+   * without a listener is logged as a warning.
    */
   sessionLost: SessionLost;
   /**

@@ -18,6 +18,9 @@ export class Reporter {
   #swapTimer: ReturnType<typeof setTimeout> | undefined;
   /** Why the last socket or attempt ended, if any has. */
   #lastReason: string | undefined;
+  #isMessagesCalled = false;
+  /** The warning of a lost session, until `messages()` is called. */
+  #lossWarning: string | undefined;
 
   constructor(events: Events) {
     this.#events = events;
@@ -56,11 +59,14 @@ export class Reporter {
   }
 
   onSessionLost(event: SessionLost): void {
-    this.#events.warnIfUnheard(
-      "sessionLost",
-      `the session is lost (${event.reason}), and with it any sends to its user or connection, and the groups that your server has added. Reload that data in client.on("sessionLost", ...)`,
-    );
+    this.#lossWarning = `the session is lost (${event.reason}), and with it any sends to its user or connection, and the groups that your server has added. Reload that data in client.on("sessionLost", ...)`;
+    this.#warnOfLoss();
     this.#events.emit("sessionLost", event);
+  }
+
+  onMessagesCalled(): void {
+    this.#isMessagesCalled = true;
+    this.#warnOfLoss();
   }
 
   /** With a wrong address, the client would otherwise wait in silence. */
@@ -75,6 +81,13 @@ export class Reporter {
     if (this.#events.hasListener("disconnected")) return;
     const cause = reason || `close code ${code}`;
     console.warn(`oncewire-client: can't connect, and keeps trying: ${cause}`);
+  }
+
+  /** Only `messages()` reads what is lost with a session and gives no gap. */
+  #warnOfLoss(): void {
+    if (!this.#isMessagesCalled || !this.#lossWarning) return;
+    this.#events.warnIfUnheard("sessionLost", this.#lossWarning);
+    this.#lossWarning = undefined;
   }
 
   #report({ code, reason }: SocketEnd): void {

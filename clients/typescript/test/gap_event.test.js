@@ -82,6 +82,7 @@ test("a gap and a lost session that nobody listens for are logged, once for each
   const groups = numbers(5).map((number) => `unheard-${number}`);
   const handles = groups.map((group) => scene.client.group(group));
   await Promise.all(handles.map(({ ready }) => ready));
+  void scene.read(scene.client.messages());
   const counts = () =>
     ["gap", "sessionLost"].map((name) => scene.warnings(name).length);
   async function loseSession(round) {
@@ -100,6 +101,21 @@ test("a gap and a lost session that nobody listens for are logged, once for each
   scene.client.on("sessionLost", () => {});
   await loseSession(4);
   assert.deepEqual(counts(), [2, 3]);
+});
+
+test("a lost session is not logged until messages() is called, because handles and hooks miss nothing by it", async (t) => {
+  const scene = await signIn(t, { roles: [JOIN] });
+  await scene.client.group("kept.handle").ready;
+  const snapshot = await watchTimeline(t, scene.client, "kept.hook", 0);
+  await until("the list", () => !snapshot().isLoading);
+  await scene.loseSession();
+  assert.deepEqual(scene.warnings("sessionLost"), []);
+
+  void scene.read(scene.client.messages());
+  assert.equal(scene.warnings("sessionLost").length, 1);
+  await scene.renew({});
+  void scene.read(scene.client.messages());
+  assert.equal(scene.warnings("sessionLost").length, 1);
 });
 
 test("a hook counts as a listener only for its own group", async (t) => {

@@ -27,7 +27,6 @@ class Bot {
     client.group("staff");
     // A bot polls the shop and reads no message, so it needs no warnings.
     client.on("gap", () => {});
-    client.on("sessionLost", () => {});
     client.start().catch((error) => this.#report(error));
     const onPosition = (json) => {
       this.#place = json;

@@ -31,7 +31,7 @@ const LATE_FRAME = /^WebSocket is already in CLOSING or CLOSED state/;
 /** In a cluster the page repeats a request until it reaches the gateway that has a socket. The others answer 404. */
 const OTHER_GATEWAY = /^Failed to load resource: .* status of 404/;
 
-/** Most pages read only groups, and so have no listener for `sessionLost`. */
+/** Some pages call `messages()` only for their groups, and so have no listener for `sessionLost`. */
 const LOST_SESSION = /^oncewire-client: the session is lost/;
 
 /** The browser that `tests/run --all` installs. */
