@@ -214,7 +214,10 @@ test("useLatest has the newest message after a burst, a reload and a lost sessio
       commits.splice(0).flatMap(({ result }) => result.data?.json ?? []),
     ),
   ];
-  const page = await scene.open("ada", { latest: ["latest", ROOM] });
+  const page = await scene.open("ada", {
+    latest: ["latest", ROOM],
+    connection: ["connection"],
+  });
   await page.expect(value, null);
   await scene.publish(...Array.from({ length: 100 }, (_, index) => index + 1));
   await page.expect(value, 100);
@@ -233,7 +236,9 @@ test("useLatest has the newest message after a burst, a reload and a lost sessio
   page.on("console", (message) => logged.push(message.text()));
   await scene.sleep(() => scene.publish(101, 102, 103));
   await page.expect(value, 103);
+  assert.doesNotMatch(logged.join(), /the session is lost/);
   // The hook's own listener does not count as the application's.
+  await page.evaluate(() => void results.connection.client.messages());
   assert.match(logged.join(), /the session is lost/);
   assert.equal(received, 1);
 
