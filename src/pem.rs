@@ -38,8 +38,7 @@ pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
         source,
     })?;
     let pem = without_byte_order_marks(&bytes);
-    let mut lines = pem.split(|byte| matches!(byte, b'\n' | b'\r'));
-    if lines.any(is_joined) {
+    if lines(&pem).any(is_joined) {
         return Err(PemError::Joined(path.to_owned()));
     }
     Ok(pem)
@@ -60,8 +59,25 @@ fn without_byte_order_marks(mut bytes: &[u8]) -> Vec<u8> {
     kept
 }
 
+/// Returns the number of lines that are meant to begin or end a certificate. The parser silently skips a certificate whose
+/// lines are not exactly as it expects, such as a `TRUSTED CERTIFICATE`.
+pub(crate) fn count_certificate_boundaries(pem: &[u8]) -> usize {
+    lines(pem)
+        .filter(|line| is_certificate_boundary(line))
+        .count()
+}
+
+/// Returns the lines that are not comments.
+fn lines(pem: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let lines = pem.split(|byte| matches!(byte, b'\n' | b'\r'));
+    lines.filter(|line| !line.starts_with(b"#"))
+}
+
 fn is_joined(line: &[u8]) -> bool {
-    let is_comment = line.starts_with(b"#");
-    let begin = memmem::rfind(line, b"-----BEGIN ");
-    !is_comment && begin.is_some_and(|at| at > 0)
+    memmem::rfind(line, b"-----BEGIN ").is_some_and(|at| at > 0)
+}
+
+fn is_certificate_boundary(line: &[u8]) -> bool {
+    let has = |text: &str| memmem::find(line, text.as_bytes()).is_some();
+    (has("BEGIN ") || has("END ")) && has(" CERTIFICATE") && !has(" REQUEST")
 }

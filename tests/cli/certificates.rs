@@ -316,3 +316,42 @@ fn files_that_are_joined_without_a_line_break_are_refused_with_that_reason() {
         assert!(message.contains(&format!("ca.pem {JOINED}")), "{message}");
     }
 }
+
+#[test]
+fn a_chain_in_the_wrong_order_is_refused_with_that_reason() {
+    let site = Site::new();
+    let server = site.intermediate.issue(&site.server, VALID);
+    let intermediate = site.root.issue(&site.intermediate, VALID);
+    for first in [intermediate.as_str(), ROOT_V1] {
+        site.write("cert.pem", &format!("{first}{server}"));
+        let message = site.check_error();
+        assert!(message.contains("are in the wrong order"), "{message}");
+    }
+    site.write("cert.pem", &intermediate);
+    let message = site.check_error();
+    assert!(message.contains("does not match"), "{message}");
+}
+
+#[test]
+fn a_chain_is_refused_if_the_parser_would_skip_its_intermediate() {
+    let site = Site::new();
+    let server = site.intermediate.issue(&site.server, VALID);
+    let intermediate = site.root.issue(&site.intermediate, VALID);
+    for (right, wrong) in [
+        (" CERTIFICATE", " TRUSTED CERTIFICATE"),
+        (" CERTIFICATE", " X509 CERTIFICATE"),
+        ("-----BEGIN", "----BEGIN"),
+        ("-----BEGIN CERTIFICATE-----", ""),
+        ("-----", "\u{2014}\u{2013}"),
+    ] {
+        let skipped = intermediate.replace(right, wrong);
+        site.write("cert.pem", &format!("{server}{skipped}"));
+        let message = site.check_error();
+        assert!(message.contains("must begin with the line"), "{message}");
+    }
+
+    let key = site.server.key.serialize_pem();
+    let comment = "# -----BEGIN CERTIFICATE-----\nsubject=CN = SOME CERTIFICATE AUTHORITY\n";
+    site.write("cert.pem", &format!("{key}{server}{comment}{intermediate}"));
+    site.check();
+}

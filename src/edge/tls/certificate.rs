@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::pem::{Error as ParseError, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{Error, InconsistentKeys};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
 
@@ -27,6 +27,19 @@ pub enum CertificateError {
     /// A certificate can't be parsed.
     #[error("a certificate in {} can't be parsed", .0.display())]
     BadCertificate(PathBuf),
+    /// A certificate would be left out of the chain, because its first or last line is missing or has another form.
+    #[error(
+        "a certificate in {} can't be read: each must begin with the line -----BEGIN CERTIFICATE-----, \
+         and end with -----END CERTIFICATE-----",
+        .0.display()
+    )]
+    BadBoundary(PathBuf),
+    /// The certificate that matches the key is not the first in its file.
+    #[error(
+        "the certificates in {} are in the wrong order: the server's own must come first",
+        .0.display()
+    )]
+    WrongOrder(PathBuf),
     /// The server's own certificate is not of X.509 version 3.
     #[error(
         "the server's certificate in {} is of X.509 version {version}, which can't name its hosts: \
@@ -95,42 +108,58 @@ pub(super) fn parse(
     provider: &CryptoProvider,
 ) -> Result<ServerCertificate, CertificateError> {
     let chain = parse_chain(&contents.certificate, certificate_path)?;
-    let dates = check_chain(&chain, certificate_path)?;
+    let bad_key = || CertificateError::BadKey(key_path.to_owned());
     let private_key =
         PrivateKeyDer::from_pem_slice(&contents.key).map_err(|error| match error {
             ParseError::NoItemsFound => CertificateError::NoKey(key_path.to_owned()),
-            _ => CertificateError::BadKey(key_path.to_owned()),
+            _ => bad_key(),
         })?;
-    let certified_key =
-        CertifiedKey::from_der(chain, private_key, provider).map_err(|error| match error {
-            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => CertificateError::Mismatch {
-                certificate: certificate_path.to_owned(),
-                key: key_path.to_owned(),
-            },
-            _ => CertificateError::BadKey(key_path.to_owned()),
-        })?;
+    let key = provider.key_provider.load_private_key(private_key);
+    let key = key.map_err(|_| bad_key())?;
+    let public_key = key.public_key().ok_or_else(bad_key)?;
+    let dates = check_chain(&chain, &public_key, certificate_path, key_path)?;
     Ok(ServerCertificate {
-        certified_key: Arc::new(certified_key),
+        certified_key: Arc::new(CertifiedKey::new(chain, key)),
         dates,
     })
 }
 
+/// Returns all certificates in `pem`, which must have at least one.
 fn parse_chain(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-    CertificateDer::pem_slice_iter(pem)
-        .collect::<Result<_, _>>()
-        .map_err(|_| CertificateError::BadCertificate(path.to_owned()))
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    let chain = chain.map_err(|_| CertificateError::BadCertificate(path.to_owned()))?;
+    if pem::count_certificate_boundaries(pem) > 2 * chain.len() {
+        return Err(CertificateError::BadBoundary(path.to_owned()));
+    }
+    if chain.is_empty() {
+        return Err(CertificateError::NoCertificate(path.to_owned()));
+    }
+    Ok(chain)
 }
 
-/// Checks that `chain` can be served, and returns its dates.
-fn check_chain(chain: &[CertificateDer<'_>], path: &Path) -> Result<ChainDates, CertificateError> {
+/// Checks that `chain` can be served with the key whose public part is `public_key`, and returns its dates.
+fn check_chain(
+    chain: &[CertificateDer<'_>],
+    public_key: &[u8],
+    path: &Path,
+    key_path: &Path,
+) -> Result<ChainDates, CertificateError> {
     let bad_certificate = || CertificateError::BadCertificate(path.to_owned());
     let mut parsed = Vec::new();
     for der in chain {
         let (_, certificate) = parse_x509_certificate(der).map_err(|_| bad_certificate())?;
         parsed.push(certificate);
     }
-    let Some(own) = parsed.first() else {
-        return Err(CertificateError::NoCertificate(path.to_owned()));
+    let has_key = |certificate: &X509Certificate<'_>| certificate.public_key().raw == public_key;
+    let own = match parsed.iter().position(has_key) {
+        Some(0) => &parsed[0],
+        Some(_) => return Err(CertificateError::WrongOrder(path.to_owned())),
+        None => {
+            return Err(CertificateError::Mismatch {
+                certificate: path.to_owned(),
+                key: key_path.to_owned(),
+            });
+        }
     };
     if own.version() != X509Version::V3 {
         return Err(CertificateError::OldVersion {
