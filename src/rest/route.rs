@@ -80,6 +80,14 @@ impl OperationKind {
             Self::Send | Self::Transaction | Self::AppendToStream | Self::Settle
         )
     }
+
+    /// Returns true if the operation deletes data, and has no verb in its path.
+    fn deletes_without_verb(self) -> bool {
+        matches!(
+            self,
+            Self::DeleteHistory | Self::DeleteSubscription | Self::RemoveProducer
+        )
+    }
 }
 
 /// One REST operation: a row of `OPERATIONS`.
@@ -142,6 +150,7 @@ macro_rules! operations {
 ///
 /// An HTTP library or a proxy may resolve an id of `.` or `..`, and so shorten a path. The result must not be another
 /// operation that deletes data. So give such an operation a verb, like `:empty`, and never end a `POST` with a placeholder.
+/// Those without a verb refuse the few paths that another operation can be shortened to.
 const OPERATIONS: &[Operation] = &operations! {
     POST   ":send"                                             Send                 HubSend             ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
     POST   "groups/{group}/:send"                              Send                 GroupSend           ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
@@ -225,7 +234,7 @@ pub(super) struct Call {
 }
 
 /// Finds the operation for a method and a raw path. Fails with 404 if no operation has this path, and with
-/// 405 if only operations with other methods do.
+/// 405 if only operations with other methods do. Fails with 400 if it deletes data, and may be another one's shortened path.
 pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>, RestError> {
     let mut segments: Vec<&str> = path.split('/').skip(1).collect();
     // A trailing slash is ignored.
@@ -244,6 +253,9 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
             continue;
         }
         if operation.method == *method {
+            if operation.kind.deletes_without_verb() {
+                check_not_shortened(operation, hub, operation_path)?;
+            }
             return Ok(RouteMatch {
                 operation,
                 hub,
@@ -262,6 +274,41 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
         return Err(RestError::no_such_operation());
     }
     Err(RestError::method_not_allowed(&allowed.join(", ")))
+}
+
+/// Fails if another operation has this path once some of its ids are dropped. For example, removing the connection
+/// `messages` from the group `.` gives the path that deletes the history of the group `connections`.
+fn check_not_shortened(matched: &Operation, hub: &str, path: &[&str]) -> Result<(), RestError> {
+    let path = [&[hub], path].concat();
+    for other in OPERATIONS {
+        if other.method != matched.method || other.kind == matched.kind {
+            continue;
+        }
+        let mut pattern = vec!["{hub}"];
+        pattern.extend(other.pattern.split('/'));
+        if can_shorten_to(&pattern, &path) {
+            let message = "This path may be that of another operation with an id of `.`, so nothing was deleted. \
+                If you mean it, percent-encode a letter of the name, as in `%63onnections`.";
+            return Err(RestError::bad_request("Request", message));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if `pattern` gives `path` when each placeholder is filled or dropped. Literals must match exactly, because
+/// a caller's code writes them as they are.
+fn can_shorten_to(pattern: &[&str], path: &[&str]) -> bool {
+    let [expected, pattern_rest @ ..] = pattern else {
+        return path.is_empty();
+    };
+    let is_placeholder = expected.starts_with('{');
+    if is_placeholder && can_shorten_to(pattern_rest, path) {
+        return true;
+    }
+    let [segment, path_rest @ ..] = path else {
+        return false;
+    };
+    (is_placeholder || segment == expected) && can_shorten_to(pattern_rest, path_rest)
 }
 
 /// Returns true if the segments in `path` match `pattern`, in which a placeholder matches any segment.

@@ -8,6 +8,8 @@ use crate::gateway::diagnostics::LoggedGateway;
 
 /// The ids that are tried in each placeholder, in all combinations.
 const IDS: [&str; 5] = ["a", ".", "..", "", ":empty"];
+/// The further ids that are tried in a `DELETE`. Once a path is shorter, they can take the place of its fixed words.
+const WORDS: [&str; 4] = ["groups", "messages", "producers", "subscriptions"];
 
 /// The operations that a shortened path may reach, by their names in the metrics: Azure's, and those that only read.
 const HARMLESS: [&str; 10] = [
@@ -46,12 +48,12 @@ async fn text_at(address: SocketAddr, path: &str) -> String {
     String::from_utf8(response.body).unwrap()
 }
 
-/// Returns the resolved paths that are shorter than `template`, for all combinations of `IDS`.
-fn shortened_paths(template: &str) -> BTreeSet<String> {
+/// Returns the resolved paths that are shorter than `template`, for all combinations of `ids`.
+fn shortened_paths(template: &str, ids: &[&str]) -> BTreeSet<String> {
     let mut paths = vec![Vec::new()];
     for segment in template.split('/').skip(1) {
         let is_placeholder = segment.starts_with('{');
-        let values: &[&str] = if is_placeholder { &IDS } else { &[segment] };
+        let values = if is_placeholder { ids } else { &[segment] };
         let mut longer = Vec::new();
         for path in &paths {
             for value in values {
@@ -83,7 +85,11 @@ async fn no_id_shortens_a_path_to_an_operation_that_deletes_data() {
 
     let mut requests = BTreeSet::new();
     for (method, template) in operations {
-        for path in shortened_paths(&template) {
+        let mut ids = IDS.to_vec();
+        if method == "DELETE" {
+            ids.extend(WORDS);
+        }
+        for path in shortened_paths(&template, &ids) {
             requests.insert((method, format!("/{path}")));
             requests.insert((method, format!("/{path}/")));
         }
@@ -103,4 +109,14 @@ async fn no_id_shortens_a_path_to_an_operation_that_deletes_data() {
     assert!(reached.contains("close"), "{reached:?}");
     reached.retain(|operation| !HARMLESS.contains(operation));
     assert_eq!(reached, BTreeSet::new());
+}
+
+#[tokio::test]
+async fn a_name_that_a_shortened_path_can_have_is_deleted_if_it_is_encoded() {
+    let gateway = Gateway::start().await;
+    expect(&gateway, "DELETE", "groups/connections/messages", 400).await;
+    for group in ["%63onnections", "Connections", "groups", "messages"] {
+        expect(&gateway, "DELETE", &format!("groups/{group}/messages"), 204).await;
+    }
+    expect(&gateway, "DELETE", "subscriptions/connections", 204).await;
 }
