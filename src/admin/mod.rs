@@ -109,18 +109,19 @@ impl Health {
 
     /// Returns true if the health check responds with 503.
     pub fn fails(&self) -> bool {
-        let is_ready = *self.readiness.0.borrow() == Stage::Ready;
-        // `check` looks at every hub. A single gateway may have very many, and none of them can make its check fail.
-        if self.engine.membership().is_none() {
-            return !is_ready || self.engine.lag_state() != LagState::KeepingUp;
-        }
-        self.check().code != StatusCode::OK
+        // Finding the damaged hubs looks at every hub. A single gateway may have very many, and none can fail its check.
+        let damaged = match self.engine.membership() {
+            Some(_) => self.engine.damaged_hubs(),
+            None => Vec::new(),
+        };
+        self.evaluate(&damaged).code != StatusCode::OK
     }
 
-    fn check(&self) -> HealthReport {
+    /// Returns the report without the degraded subscriptions, which don't affect its code.
+    fn evaluate(&self, damaged: &[HubName]) -> HealthReport {
         let engine = &self.engine;
         let stage = *self.readiness.0.borrow();
-        let mut report = evaluate_health(stage, engine.membership(), &engine.damaged_hubs());
+        let mut report = evaluate_health(stage, engine.membership(), damaged);
         let is_alone = engine.membership().is_none();
         if report.status == HealthStatus::Damaged && (is_alone || engine.is_damage_cluster_wide()) {
             // No other gateway would serve the damaged hubs. With 503, the load balancer would only
@@ -134,12 +135,6 @@ impl Health {
             // NATS has no space for the heartbeats. Report that cause rather than the isolation.
             report.status = HealthStatus::Full;
         }
-        // The check still passes. All gateways see the same subscriptions, and their other clients are not
-        // affected.
-        let degraded = engine.degraded_subscriptions();
-        if report.status == HealthStatus::Ready && !degraded.is_empty() {
-            report.status = HealthStatus::Degraded;
-        }
         let lag = engine.lag_state();
         if report.code == StatusCode::OK && lag != LagState::KeepingUp {
             report.status = HealthStatus::Lagging;
@@ -147,6 +142,18 @@ impl Health {
             if lag == LagState::Yielding || is_alone {
                 report.code = StatusCode::SERVICE_UNAVAILABLE;
             }
+        }
+        report
+    }
+
+    fn check(&self) -> HealthReport {
+        let engine = &self.engine;
+        let mut report = self.evaluate(&engine.damaged_hubs());
+        // The check still passes. All gateways see the same subscriptions, and their other clients are not
+        // affected.
+        let degraded = engine.degraded_subscriptions();
+        if report.status == HealthStatus::Ready && !degraded.is_empty() {
+            report.status = HealthStatus::Degraded;
         }
         for (hub, subscription) in degraded.iter().take(DAMAGED_NAMED_MAX) {
             let name = format!("{hub}/{}", subscription.name);
