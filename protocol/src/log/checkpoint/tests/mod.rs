@@ -319,7 +319,11 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             finished_streams: Vec::new(),
             rules: Default::default(),
             revocations: Default::default(),
-            emptied_time: Some(Time(time / 2)).filter(|_| time % 2 == 0),
+            emptied_time: if time % 2 == 0 {
+                Some(Time(time / 2))
+            } else {
+                None
+            },
         },
     )
 }
