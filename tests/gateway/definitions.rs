@@ -4,9 +4,11 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use futures_util::{StreamExt, stream};
 use oncewire_protocol::log::REVOCATIONS_PER_PAGE;
 use oncewire_soak::Request;
 use oncewire_soak::damage::Site;
+use serde_json::json;
 
 use super::damage::{Queue, flip_a_bit, new_site, run, start_healthy};
 use super::saved::{connects, token_of_ann};
@@ -119,4 +121,42 @@ async fn a_deleted_subscription_leaves_the_copy_even_if_a_crash_came_between_the
     fs::write(&path, old_copy).unwrap();
     start_healthy(&mut site).await;
     wait_until(async || !is_listed()).await;
+}
+
+#[tokio::test]
+async fn a_large_copy_is_not_rewritten_for_each_revocation_and_the_repair_finds_those_in_the_log() {
+    const LARGE_REVOCATIONS: usize = 4_000;
+    let mut site = trimmed_site().await;
+    let address = site.start().await.unwrap();
+    let revoke = async |user| {
+        call(address, "POST", &format!("users/{user}/:revokeTokens")).await;
+    };
+    let revocations = stream::iter(0..LARGE_REVOCATIONS).map(revoke);
+    revocations.buffer_unordered(32).count().await;
+    site.stop().await.unwrap();
+
+    let address = site.start().await.unwrap();
+    let data = site.data();
+    let read = |name| fs::read(data.join(file(name))).unwrap();
+    let request = Request::new("PUT", HUB, "subscriptions/added");
+    let request = request.json(&json!({"groups": ["other"]}));
+    assert_eq!(with_timeout(request.send(address)).await.0, 201);
+    wait_until(async || String::from_utf8_lossy(&read("definitions")).contains("added")).await;
+    let copy = read("definitions");
+    // The second save begins only after the first has finished with the copy.
+    for user in ["cat", "dan"] {
+        let meta = read("meta");
+        call(address, "POST", &format!("users/{user}/:revokeTokens")).await;
+        wait_until(async || read("meta") != meta).await;
+    }
+    site.kill().await.unwrap();
+    assert!(read("definitions") == copy, "the copy was rewritten");
+
+    fs::remove_file(data.join(file("meta"))).unwrap();
+    let output = run(&site, &["repair"], 0).await;
+    assert!(output.text.contains("30 jobs kept"), "{}", output.text);
+    let address = start_healthy(&mut site).await;
+    let token_of_cat = Token::user("cat").claim("iat", 1_600_000_000.into());
+    assert!(!connects(address, &token_of_cat).await);
+    assert!(!connects(address, &token_of_ann()).await);
 }

@@ -2,8 +2,8 @@
 //! Once their records are trimmed, a hub that loses `meta` could not be repaired without it. Only a repair reads it.
 //!
 //! It has the format of `meta`, and is replaced as a whole, so it keeps nothing that the hub has dropped. It is written
-//! after `meta`. If a crash comes between the two, the log still has the records that the copy lacks, and the next start
-//! brings the copy up to date. That start also replaces a copy that is damaged or missing.
+//! after `meta`. If it is large, new revocations wait for the next checkpoint, trim or start, which also replace a copy that is
+//! damaged or missing. So the log has the records that the copy lacks, also after a crash between the two writes.
 
 use std::path::Path;
 
@@ -18,6 +18,9 @@ use crate::store::error::Result;
 pub const DEFINITIONS_FILE: &str = "definitions";
 /// The start of the keys of the definitions, and of their pages of revocations.
 pub const KEY_PREFIX: &str = "definitions";
+/// The most bytes of entries that are copied after each revocation. Without this limit, the cost of one would grow
+/// with their number.
+pub const PROMPT_COPY_BYTES_MAX: u64 = 64 * 1024;
 
 /// Reads the copy in a hub's directory. Returns `None` if there is none, and fails if any of it is damaged.
 pub fn read_copy(disk: &dyn Disk, directory: &Path) -> Result<Option<StoredMeta>> {

@@ -149,13 +149,12 @@ impl LogFiles {
     /// * Otherwise `Checkpoint` if any change saves an entry.
     /// * `Essential`, which is never refused, if they only delete entries.
     ///
-    /// The second copy of the definitions is updated with them. It is also checked with each hub part, so that a running hub
-    /// replaces a copy that is lost.
+    /// The second copy of the definitions is updated with each hub part, and with the definitions unless that can wait.
     pub fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         let mut priority = Priority::Essential;
         let mut total_bytes = 0;
         let mut defined_end = 0;
-        let mut is_copy_due = false;
+        let mut has_hub_part = false;
         for change in changes {
             if let CheckpointChange::Save {
                 key,
@@ -167,8 +166,7 @@ impl LogFiles {
                 if part == Some(CheckpointKey::Definitions) {
                     defined_end = covered_offset.0.saturating_add(1);
                 }
-                is_copy_due |=
-                    matches!(part, Some(CheckpointKey::Definitions | CheckpointKey::Hub));
+                has_hub_part |= part == Some(CheckpointKey::Hub);
                 priority = match part {
                     Some(CheckpointKey::Message(_)) => Priority::MessageCopy,
                     _ => priority.min(Priority::Checkpoint),
@@ -176,6 +174,8 @@ impl LogFiles {
                 total_bytes += (key.len() + bytes.len()) as u64;
             }
         }
+        // Only a change to the rules or the subscriptions raises that offset.
+        let is_redefined = defined_end > self.meta.version().defined_end;
         let outcome = self.space.claim(priority, total_bytes).and_then(|_claim| {
             let update = |state: &mut State| state.defined_end = state.defined_end.max(defined_end);
             let outcome = self.meta.write(update, changes);
@@ -189,10 +189,16 @@ impl LogFiles {
         }
         self.compact_meta().map_err(in_doubt)?;
         outcome?;
-        if is_copy_due {
+        let has_definitions = defined_end > 0;
+        if has_hub_part || is_redefined || (has_definitions && self.has_small_definitions()) {
             self.copy_definitions().map_err(in_doubt)?;
         }
         Ok(())
+    }
+
+    fn has_small_definitions(&self) -> bool {
+        let entries = self.meta.snapshot(definitions::KEY_PREFIX);
+        entries.is_ok_and(|entries| entries.entry_bytes() <= definitions::PROMPT_COPY_BYTES_MAX)
     }
 
     fn copy_definitions(&self) -> Result<()> {
@@ -208,6 +214,8 @@ impl LogFiles {
 
     /// Removes the sealed segments that lie entirely before `before`, unless a backup is running.
     pub fn trim(&self, before: Offset) -> Result<()> {
+        // The segments may have revocations that the copy lacks.
+        self.copy_definitions()?;
         self.segments
             .trim(before, |first| self.high_water.trim(first))
     }
