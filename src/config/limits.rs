@@ -5,7 +5,7 @@ use std::time::Duration;
 use oncewire_protocol::hub::{FingerprintLimits, HubConfig};
 use oncewire_protocol::session::RequestLimits;
 
-/// The fixed limits. Users can't change them, but tests that run a gateway in their own process lower them.
+/// The fixed limits. Users can't change them, but tests that run a gateway in their own process can.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// Replaces the value that `Config::handshakes_max` derives.
@@ -27,6 +27,8 @@ pub struct Limits {
     pub groups_per_session_max: usize,
     /// Replaces the value that `Config::request_id_window` derives.
     pub request_id_window: Option<RequestIdWindow>,
+    /// The times from which a `connect` handler counts as slow or hanging.
+    pub connect_times: ConnectTimes,
 }
 
 impl Default for Limits {
@@ -42,6 +44,26 @@ impl Default for Limits {
             fingerprints: hub.fingerprints,
             groups_per_session_max: hub.groups_per_session_max,
             request_id_window: None,
+            connect_times: ConnectTimes::default(),
+        }
+    }
+}
+
+/// The times from which a `connect` handler counts as slow or hanging.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectTimes {
+    /// The duration from which a call has queued for too long in the handler, unless the handler is never much faster. A
+    /// renewal waits behind that queue, and our clients give its first attempt 10 s.
+    pub slow_call: Duration,
+    /// The time without any answer after which the handler gets probes. A slow handler must not get them.
+    pub silence: Duration,
+}
+
+impl Default for ConnectTimes {
+    fn default() -> Self {
+        Self {
+            slow_call: Duration::from_secs(5),
+            silence: Duration::from_secs(10),
         }
     }
 }

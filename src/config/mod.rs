@@ -35,7 +35,7 @@ pub use keys::{
     PresenceEvent, RETRY_GUARD_FLAG_SECONDS, Store, SystemEvent, TokenUse, UserEventPattern,
     describe_rule_changes, machine_memory_bytes,
 };
-pub use limits::{Limits, RequestIdWindow};
+pub use limits::{ConnectTimes, Limits, RequestIdWindow};
 pub use listeners::{Listener, Scheme};
 pub use load::{
     DefaultArgs, DevMode, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,

@@ -22,6 +22,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
+use crate::config::ConnectTimes;
+
 /// The highest limit on the calls in flight. A handler that needs 200 ms can admit 640 clients a second.
 const CALLS_MAX: usize = 128;
 /// The lowest limit on the calls in flight.
@@ -32,11 +34,6 @@ const CALLS_MIN: usize = 4;
 const CALLS_MIN_IF_STEADY: usize = CALLS_MAX / 2;
 /// The time without a new turn after which the calls in flight count as hanging.
 const STALL: Duration = Duration::from_secs(3);
-/// The time without any answer after which probes begin, one for each `STALL`. A slow handler must not get them.
-const SILENCE: Duration = Duration::from_secs(10);
-/// The duration from which a call has queued for too long in the handler, unless the handler is never much faster. A renewal
-/// waits behind that queue, and our clients give its first attempt 10 s.
-const SLOW_CALL: Duration = Duration::from_secs(5);
 
 /// The calls and the waiting clients of one handler. The caller must limit how many wait.
 pub struct ConnectQueue {
@@ -44,6 +41,7 @@ pub struct ConnectQueue {
     calls: Arc<Pool>,
     /// The metric of the waiting clients, which all queues share.
     waiting: Gauge,
+    times: ConnectTimes,
     state: Mutex<State>,
 }
 
@@ -126,10 +124,11 @@ impl State {
 
 impl ConnectQueue {
     /// Creates an idle queue, which counts its waiters in `waiting`.
-    pub fn new(waiting: Gauge) -> Arc<Self> {
+    pub fn new(waiting: Gauge, times: ConnectTimes) -> Arc<Self> {
         Arc::new(Self {
             calls: Pool::new(CALLS_MAX),
             waiting,
+            times,
             state: Mutex::new(State {
                 accounts: BTreeMap::new(),
                 ranking: BTreeMap::new(),
@@ -210,7 +209,8 @@ impl ConnectQueue {
         if self.calls.admits(account, 1) {
             return self.grant(&mut state, account, ticket);
         }
-        if state.last_answer_at.elapsed() >= SILENCE && state.last_probe_at.elapsed() >= STALL {
+        let is_silent = state.last_answer_at.elapsed() >= self.times.silence;
+        if is_silent && state.last_probe_at.elapsed() >= STALL {
             state.last_probe_at = Instant::now();
             self.grant(&mut state, account, ticket);
         }
@@ -272,14 +272,14 @@ impl ConnectTurn {
         let mut state = self.queue.state.lock();
         let mut is_useful = false;
         if is_answered {
-            if state.last_answer_at.elapsed() >= SILENCE
+            if state.last_answer_at.elapsed() >= self.queue.times.silence
                 && let Some(&own_time) = state.counted.get(&self.ticket)
             {
                 state.counted.retain(|_, time| *time >= own_time);
             }
             state.last_answer_at = Instant::now();
             let fastest = state.answer_times.map_or(duration, |times| times.fastest);
-            let has_queued = duration > SLOW_CALL.max(2 * fastest);
+            let has_queued = duration > self.queue.times.slow_call.max(2 * fastest);
             is_useful = !has_client_left && !has_queued;
             state.answer_times = Some(AnswerTimes {
                 fastest: fastest.min(duration),

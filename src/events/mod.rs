@@ -143,6 +143,7 @@ impl Webhooks {
             connections: Connections::new(engine::descriptor_limit()),
             jars,
             requests_max: config.handler_requests_max(),
+            connect_times: config.limits.connect_times,
             ca_file,
             call_throttles: KeyedLogThrottle::new(handler::CALL_FAILED),
             validation_throttles: KeyedLogThrottle::new(validation::VALIDATION_FAILED),

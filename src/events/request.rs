@@ -20,7 +20,7 @@ use super::connections::Connections;
 use super::cookies::CookieJars;
 use super::memory::EventMemory;
 use crate::auth::AccessKeys;
-use crate::config::SystemEvent;
+use crate::config::{ConnectTimes, SystemEvent};
 use crate::engine::account_of;
 use crate::telemetry::{Counters, KeyedLogThrottle};
 
@@ -97,6 +97,8 @@ pub(super) struct SenderContext {
     pub jars: CookieJars,
     /// The maximum number of events that clients may wait for at one handler.
     pub requests_max: usize,
+    /// The times from which a `connect` handler counts as slow or hanging.
+    pub connect_times: ConnectTimes,
     /// The PEM file with the authorities for HTTPS handlers, or `None` for those of the system.
     pub ca_file: Option<PathBuf>,
     /// Limit the warnings about failed events, by hub and handler. They are kept here, so that their number is
@@ -300,6 +302,7 @@ mod tests {
             connections: Connections::new(None),
             jars: CookieJars::default(),
             requests_max: 1,
+            connect_times: ConnectTimes::default(),
             ca_file: None,
             call_throttles: KeyedLogThrottle::new("calls"),
             validation_throttles: KeyedLogThrottle::new("validations"),

@@ -143,7 +143,7 @@ impl ListBuilder<'_> {
                 None => {
                     let waiting = self.context.counters.metrics.connects_waiting.clone();
                     (
-                        ConnectQueue::new(waiting),
+                        ConnectQueue::new(waiting, self.context.connect_times),
                         Pool::new(UNOPENED_DISCONNECTS_MAX),
                     )
                 }

@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::HeaderMap;
-use oncewire::config::Config;
+use oncewire::config::{Config, ConnectTimes};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -62,6 +63,12 @@ impl Handler {
         let parsed: Config = toml::from_str(&self.section("'connect'")).unwrap();
         config.event_handlers = parsed.event_handlers;
         config.metrics = true;
+        // On a slow machine, a held call would otherwise count as slow or hanging, and change the number of calls.
+        config.limits.connect_times = ConnectTimes {
+            slow_call: Duration::MAX,
+            silence: Duration::MAX,
+        };
+        config.limits.head_timeout = test_timeout();
     }
 
     async fn wait_for(&self, calls: usize) {

@@ -11,6 +11,10 @@ use tokio::time::sleep;
 
 use super::*;
 
+fn new_queue() -> Arc<ConnectQueue> {
+    ConnectQueue::new(Gauge::default(), ConnectTimes::default())
+}
+
 fn account(hub: &str, user: &str) -> Account {
     let principal = Principal::user(&UserId::new(user));
     Account::new(&HubName::new(hub).unwrap(), principal)
@@ -55,7 +59,7 @@ async fn crowd(
     (patience_seconds, timeout_seconds): (u64, u64),
 ) -> (u32, u64) {
     let handler = Arc::new(Handler {
-        queue: ConnectQueue::new(Gauge::default()),
+        queue: new_queue(),
         workers: Semaphore::new(workers),
         call_time: Duration::from_millis(call_ms),
         timeout: Duration::from_secs(timeout_seconds),
@@ -111,7 +115,7 @@ async fn a_handler_with_enough_workers_keeps_a_high_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn only_overload_lowers_the_limit_and_an_idle_queue_forgets_it() {
-    let queue = ConnectQueue::new(Gauge::default());
+    let queue = new_queue();
     let join = || queue.join(account("chat", "ann"), ConnectKind::NewSession);
     let held = join();
     let call = async |milliseconds, is_answered, has_client_left| {
@@ -134,7 +138,7 @@ async fn only_overload_lowers_the_limit_and_an_idle_queue_forgets_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_handler_that_has_never_been_fast_gets_half_of_the_calls() {
-    let queue = ConnectQueue::new(Gauge::default());
+    let queue = new_queue();
     let join = |_| queue.join(account("chat", "ann"), ConnectKind::NewSession);
     let mut calls: Vec<_> = (0..CALLS_MAX).map(join).collect();
     sleep(Duration::from_secs(20)).await;
@@ -146,7 +150,7 @@ async fn a_handler_that_has_never_been_fast_gets_half_of_the_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn a_flood_of_renewals_takes_only_half_of_the_turns() {
-    let queue = ConnectQueue::new(Gauge::default());
+    let queue = new_queue();
     let renew = |_| queue.join(account("chat", "eve"), ConnectKind::Renewal);
     let mut flood: Vec<_> = (0..3 * CALLS_MAX).map(renew).collect();
     let mut others = Vec::new();
@@ -167,7 +171,7 @@ async fn the_hanging_calls_of_one_user_or_hub_keep_out_no_other() {
     let one_user: fn(usize) -> Account = |_| account("chat", "eve");
     let one_hub: fn(usize) -> Account = |number| account("broken", &number.to_string());
     for flooder in [one_user, one_hub] {
-        let queue = ConnectQueue::new(Gauge::default());
+        let queue = new_queue();
         let join = |account| queue.join(account, ConnectKind::NewSession);
         let _hanging: Vec<_> = (0..CALLS_MAX).map(flooder).map(join).collect();
         let mut bystander = join(account("chat", "ann"));
@@ -180,7 +184,7 @@ async fn the_hanging_calls_of_one_user_or_hub_keep_out_no_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_handler_that_has_dropped_all_calls_gets_new_ones_before_those_time_out() {
-    let queue = ConnectQueue::new(Gauge::default());
+    let queue = new_queue();
     let join = |number: usize| {
         let account = account("chat", &number.to_string());
         queue.join(account, ConnectKind::NewSession)
@@ -211,7 +215,7 @@ async fn a_handler_that_has_dropped_all_calls_gets_new_ones_before_those_time_ou
 async fn a_patient_crowd_does_not_keep_a_long_queue_in_the_handler() {
     // 128 calls would take 32 s, and a renewal would wait behind them.
     let handler = Arc::new(Handler {
-        queue: ConnectQueue::new(Gauge::default()),
+        queue: new_queue(),
         workers: Semaphore::new(4),
         call_time: Duration::from_secs(1),
         timeout: Duration::from_secs(100),
