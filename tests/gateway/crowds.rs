@@ -190,6 +190,29 @@ async fn renewals_go_first_then_the_account_with_the_fewest_calls_then_the_newes
 }
 
 #[tokio::test]
+async fn a_renewal_whose_session_ends_while_it_waits_causes_no_call() {
+    let handler = Handler::start("").await;
+    let gateway = Gateway::with(|config| handler.configure(config)).await;
+    let address = gateway.address();
+    handler.releases.add_permits(1);
+    let session = gateway.reliable("renewing").await;
+    let _callers = handler.occupy(address, &[HUB], CALLS_MAX).await;
+
+    let token = Token::user("renewing").role("new");
+    let token = token.sign(&format!("http://{address}/client/hubs/{HUB}"));
+    let renewal = gateway.connector().recover(&session.identity());
+    let renewal = renewal.offer(RELIABLE).query("oncewire_token", &token);
+    let renewal = tokio::spawn(renewal.open());
+    wait_for_waiting(address, 1).await;
+    let emptying = signed_at(address, "POST", &format!("/api/hubs/{HUB}/:empty"));
+    assert_eq!(emptying.send().await.status, 204);
+
+    handler.releases.add_permits(CALLS_MAX + 1);
+    renewal.await.unwrap().unwrap().expect_close(1008).await;
+    assert_eq!(handler.calls.lock().len(), 1 + CALLS_MAX);
+}
+
+#[tokio::test]
 async fn waiting_clients_delay_no_other_handler_no_request_and_no_shutdown() {
     let slow = Handler::start("").await;
     let other = Handler::start("").await;

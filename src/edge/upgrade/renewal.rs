@@ -45,14 +45,7 @@ pub(super) async fn check(
     if handshake.with_deadline(keeps_token).await? {
         return Ok(None);
     }
-    let found = async {
-        hub.token_of(id.clone())
-            .await
-            .map_err(|_| UpgradeError::Unavailable)
-    };
-    let Some((user_id, current)) = handshake.with_deadline(found).await? else {
-        return Err(Failure::Session(RecoveryRefusal::UnknownSession));
-    };
+    let (user_id, current) = find_session(handshake, hub, id).await?;
 
     // A token that fails these checks must not reach the handler, whose refusal would end the session.
     let params = verify_token(handshake, head, text).await?;
@@ -107,6 +100,8 @@ async fn ask_handler(
         let turn = turn.map_err(|_| UpgradeError::Unavailable)?;
         // A revocation during the wait clears the state, which the handler must then not get (R16).
         let shown = current_state(handshake, hub, &event.connection_id).await?;
+        // If the session has ended during the wait, the handler may already have got its `disconnected`.
+        find_session(handshake, hub, &event.connection_id).await?;
         let (state, state_renewals) = shown.clone().unzip();
         event.state = state;
         let response = call_handler(handshake, hub, event.clone(), turn).await?;
@@ -119,6 +114,21 @@ async fn ask_handler(
             return Ok((response, state_renewals));
         }
     }
+}
+
+/// Returns the session's user and current token. Fails if there is no such session.
+async fn find_session(
+    handshake: &Handshake,
+    hub: &HubHandle,
+    id: &ConnectionId,
+) -> Result<(Option<UserId>, SessionToken), Failure> {
+    let found = async {
+        hub.token_of(id.clone())
+            .await
+            .map_err(|_| UpgradeError::Unavailable)
+    };
+    let found = handshake.with_deadline(found).await?;
+    found.ok_or(Failure::Session(RecoveryRefusal::UnknownSession))
 }
 
 async fn current_state(
