@@ -97,10 +97,10 @@ test("the summary lists each page", () => {
   assert.deepEqual(listed.toSorted(), pages.map(({ file }) => file).toSorted());
 });
 
-test("the README has fewer than 1,000 words, as `wc -w` counts them", () => {
+test("the README has fewer than 1,250 words, as `wc -w` counts them", () => {
   const text = readFileSync(repositoryFile("README.md"), "utf8");
   const words = text.match(/\S+/g).length;
-  assert.ok(words < 1000, `it has ${words}`);
+  assert.ok(words < 1250, `it has ${words}`);
 });
 
 test("no code block escapes testing through its indentation or fence", () => {

@@ -122,6 +122,14 @@ function said({ errors }) {
   return errors.filter((line) => /^(a new session|not sent)/.test(line));
 }
 
+/** Fails unless `actual` has all properties of `expected`, at any depth. */
+function assertIncludes(actual, expected) {
+  for (const [name, value] of Object.entries(expected)) {
+    if (typeof value === "object") assertIncludes(actual[name], value);
+    else assert.equal(actual[name], value, name);
+  }
+}
+
 test("the README alone leads to a first message", async (t) => {
   const reader = await Reader.start(t);
   const url = (
@@ -132,6 +140,34 @@ test("the README alone leads to a first message", async (t) => {
   assert.deepEqual(await reader.runPrinted(command).done(), [
     "hello from JavaScript",
   ]);
+});
+
+test("the README's dialogue is what a gateway says, but for the fields that it omits", async (t) => {
+  const gateway = await Gateway.start(t);
+  const url = await clientUrl(gateway.endpoint, { groups: ["lobby"] });
+  const client = await JsonClient.connect(t, url);
+  const { connectionId, reconnectionToken } = await client.connected();
+  const dialogue = README.block("text", "sequenceAck")
+    .replace('"C"', JSON.stringify(connectionId))
+    .replace('"T"', JSON.stringify(reconnectionToken));
+  let next = 0;
+  for (const line of dialogue.trim().split("\n")) {
+    if (line.startsWith(">")) {
+      client.send(JSON.parse(line.slice(1)));
+    } else if (line.startsWith("<")) {
+      const frame = await until(line, () => client.frames[next]);
+      assertIncludes(frame, JSON.parse(line.slice(1)));
+      next += 1;
+    } else {
+      // The ack is lost with the socket.
+      await client.lose();
+      next = client.frames.length;
+      await client.recover();
+    }
+  }
+  await client.ping();
+  const rest = client.frames.slice(next);
+  assert.deepEqual(rest, [{ type: "pong" }]);
 });
 
 for (const [language, command] of Object.entries(CLIENTS)) {
