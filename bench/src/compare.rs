@@ -79,9 +79,17 @@ impl RoundsArgs {
     /// # Errors
     /// Fails if the core or the niceness is not permitted.
     pub fn set_up_generator(&self) -> Result<Window> {
+        process::pin(self.generator_core)?;
+        self.set_up_unpinned_generator()
+    }
+
+    /// Like [`Self::set_up_generator`], but leaves the generator and its children free to use all cores.
+    ///
+    /// # Errors
+    /// Fails if the niceness is not permitted.
+    pub fn set_up_unpinned_generator(&self) -> Result<Window> {
         rustix::process::setpriority_process(None, self.nice)
             .with_context(|| format!("cannot set niceness {}", self.nice))?;
-        process::pin(self.generator_core)?;
         Ok(Window {
             warmup: self.warmup,
             measured: self.measured,

@@ -16,7 +16,7 @@ use crate::sample;
 use crate::tls::Connector;
 
 /// A scenario fails if nothing that it waits for arrives for this long. The missing deliveries count as lost.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time that a poll blocks. It is short, so that [`Adapter::on_second`] calls don't bunch up.
 const POLL_TIMEOUT: Duration = Duration::from_millis(5);
 
@@ -61,8 +61,8 @@ pub struct Fleet {
     latest_json: Option<(Stamp, Rc<str>)>,
     /// The payload bytes of all WebSocket messages to subscribers.
     pub received_bytes: u64,
-    /// If set, collects the message number and arrival time of each delivery.
-    pub arrivals: Option<Vec<(u64, Instant)>>,
+    /// If set, collects the stamp and arrival time of each delivery.
+    pub arrivals: Option<Vec<(Stamp, Instant)>>,
 }
 
 impl Fleet {
@@ -140,6 +140,11 @@ impl Fleet {
         keys.map(|key| self.sockets.wire_bytes(*key)).sum()
     }
 
+    /// Returns the number of groups, which is also that of the publishers.
+    pub fn groups(&self) -> u16 {
+        self.shape.groups
+    }
+
     /// Returns the number of subscribers.
     pub fn subscribers(&self) -> usize {
         usize::from(self.shape.groups) * self.shape.group_size
@@ -182,25 +187,30 @@ impl Fleet {
     /// Makes each publisher send `burst` messages in one write.
     pub fn publish(&mut self, burst: u32) -> Result<()> {
         for group in 0..self.shape.groups {
-            let index = self.subscribers() + usize::from(group);
-            let mut out = Output::default();
-            for _ in 0..burst {
-                let stamp = self.ledger.publish(group);
-                let adapter = &mut self.adapters[index];
-                if self.sends_json {
-                    let json = sample::state(stamp, self.shape.payload_bytes);
-                    adapter.publish(stamp.number + 1, Payload::Json(&json), &mut out);
-                    self.latest_json = Some((stamp, json.into()));
-                } else {
-                    let text = stamp.to_payload(self.shape.payload_bytes);
-                    adapter.publish(stamp.number + 1, Payload::Text(&text), &mut out);
-                }
-            }
-            // A protocol without acks reports `Published` at once, so those publishes are not pending.
-            self.publishing += u64::from(burst) - out.events.len() as u64;
-            self.send(index, &out.frames)?;
+            self.publish_to(group, burst)?;
         }
         Ok(())
+    }
+
+    /// Makes the publisher of one group send `burst` messages in one write.
+    pub fn publish_to(&mut self, group: u16, burst: u32) -> Result<()> {
+        let index = self.subscribers() + usize::from(group);
+        let mut out = Output::default();
+        for _ in 0..burst {
+            let stamp = self.ledger.publish(group);
+            let adapter = &mut self.adapters[index];
+            if self.sends_json {
+                let json = sample::state(stamp, self.shape.payload_bytes);
+                adapter.publish(stamp.number + 1, Payload::Json(&json), &mut out);
+                self.latest_json = Some((stamp, json.into()));
+            } else {
+                let text = stamp.to_payload(self.shape.payload_bytes);
+                adapter.publish(stamp.number + 1, Payload::Text(&text), &mut out);
+            }
+        }
+        // A protocol without acks reports `Published` at once, so those publishes are not pending.
+        self.publishing += u64::from(burst) - out.events.len() as u64;
+        self.send(index, &out.frames)
     }
 
     /// Publishes for the length of `window`, and measures the server's CPU time and the deliveries. Each burst is
@@ -295,7 +305,7 @@ impl Fleet {
                     Event::Delivery(stamp) => {
                         self.ledger.deliver(index, stamp)?;
                         if let Some(arrivals) = &mut self.arrivals {
-                            arrivals.push((stamp.number, Instant::now()));
+                            arrivals.push((stamp, Instant::now()));
                         }
                     }
                 }

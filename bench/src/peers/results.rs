@@ -50,6 +50,9 @@ pub struct Results {
     /// The time for which each round counts a load. It is zero if that was not recorded.
     #[serde(default)]
     pub measured_seconds: f64,
+    /// The time of one sync of the disk before each round, in milliseconds.
+    #[serde(default)]
+    pub sync_ms: Vec<f64>,
     /// The outcome of each round.
     pub outcomes: BTreeMap<Scenario, BTreeMap<Server, Vec<Outcome>>>,
 }

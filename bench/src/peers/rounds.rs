@@ -1,6 +1,6 @@
 //! Runs the rounds of a comparison. A run that was stopped continues after its last whole round.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -13,7 +13,14 @@ use super::results::Results;
 use super::scenario::{CLIENTS_MAX, Plan, Scenario};
 use super::server::{Installed, Server};
 use crate::compare::{GatewayArgs, RoundsArgs};
-use crate::{process, report};
+use crate::process::{self, ScratchDirectory};
+use crate::report;
+use crate::stats::Latency;
+
+/// The number of syncs that are timed before each round.
+const SYNC_COUNT: usize = 200;
+/// The size of the write before each of those syncs: about that of a stored message.
+const SYNC_BYTES: usize = 256;
 
 /// The flags of a comparison with other servers.
 #[derive(clap::Args)]
@@ -31,6 +38,9 @@ pub struct RunArgs {
     /// Set TCP_QUICKACK on the clients' sockets, so that no server is charged for the clients' TCP acknowledgements.
     #[arg(long)]
     quick_ack: bool,
+    /// Let the servers and the generator share all cores. A server then starts a worker thread for each.
+    #[arg(long, conflicts_with_all = ["server_core", "generator_core"])]
+    unpinned: bool,
     /// The directory for the installed servers, their data and the raw results. It should be on a real disk.
     #[arg(long, default_value = "target/peers")]
     directory: PathBuf,
@@ -161,14 +171,21 @@ pub fn run(
         progress.results.versions.insert(installed.server, version);
     }
 
+    let schedule = &args.schedule;
+    let (server_core, window) = if args.unpinned {
+        (None, schedule.set_up_unpinned_generator()?)
+    } else {
+        (Some(schedule.server_core), schedule.set_up_generator()?)
+    };
     let plan = Plan {
-        server_core: args.schedule.server_core,
-        window: args.schedule.set_up_generator()?,
+        server_core,
+        window,
         subscribers_max: args.subscribers_max.into(),
         has_quick_acks: args.quick_ack,
     };
     progress.results.measured_seconds = plan.window.measured.as_secs_f64();
     while progress.rounds < args.schedule.rounds {
+        progress.results.sync_ms.push(sync_ms(&directory)?);
         progress.run_round(scenarios, &servers, plan)?;
         progress.save(&unfinished)?;
     }
@@ -176,6 +193,22 @@ pub fn run(
     fs::write(directory.join(format!("{name}.json")), results)?;
     fs::remove_file(unfinished)?;
     Ok(progress)
+}
+
+/// Returns the median time that the disk of `directory` takes to sync a small write, in milliseconds.
+fn sync_ms(directory: &Path) -> Result<f64> {
+    let scratch = ScratchDirectory::create(directory, "sync")?;
+    let mut file = File::create(scratch.path().join("log"))?;
+    // The store also sets the length in advance. A sync that changes it has more to write.
+    file.set_len((SYNC_COUNT * SYNC_BYTES) as u64)?;
+    let mut times = Vec::new();
+    for _ in 0..SYNC_COUNT {
+        file.write_all(&[1; SYNC_BYTES])?;
+        let started_at = Instant::now();
+        file.sync_data()?;
+        times.push(started_at.elapsed());
+    }
+    Ok(Latency::of(times)?.median_ms)
 }
 
 /// Returns the command line, and the times at which this program and the gateways were built.
@@ -202,7 +235,6 @@ pub fn chosen<T: ValueEnum + PartialEq>(listed: &[T]) -> Vec<T> {
 mod tests {
     use super::*;
     use crate::peers::results::Outcome;
-    use crate::process::ScratchDirectory;
 
     #[test]
     fn only_a_run_with_the_same_setup_continues() {

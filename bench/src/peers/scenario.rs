@@ -5,17 +5,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::fleet::{Fleet, Shape};
+use super::fleet::{Fleet, STALL_TIMEOUT, Shape};
 use super::results::{Figure, Outcome};
 use super::server::{Installed, Server, Transport};
-use crate::generator::{Subject, Window};
+use crate::generator::{Meter, Subject, Window};
+use crate::message::Stamp;
 use crate::procfs::resident_bytes;
 use crate::stats::Latency;
 
 /// The most subscribers that a scenario connects. Publishers come on top.
 pub const CLIENTS_MAX: usize = 5_000;
-/// The time between two publishes in the latency scenario.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of messages that each subscriber misses in the resume scenario.
 const MISSED_MESSAGES: u32 = 100;
 /// The number of messages that are published while the subscribers resume.
@@ -32,6 +31,14 @@ const DUPLICATE_WAIT: Duration = Duration::from_millis(50);
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Scenario {
+    /// 100 publishers with one subscriber each, over TLS, at 200 messages a second in all.
+    #[value(name = "paced-200")]
+    #[serde(rename = "paced-200")]
+    Paced200,
+    /// The same at 2,000 messages a second.
+    #[value(name = "paced-2000")]
+    #[serde(rename = "paced-2000")]
+    Paced2000,
     /// Fan-out to 1,000 subscribers, one message at a time.
     #[value(name = "burst-1")]
     #[serde(rename = "burst-1")]
@@ -44,7 +51,7 @@ pub enum Scenario {
     #[value(name = "burst-64")]
     #[serde(rename = "burst-64")]
     Burst64,
-    /// 500 publishers with one subscriber each.
+    /// 500 publishers with one subscriber each, as fast as the server can serve them.
     Pairs,
     /// The same pairs, spread over 100 hubs.
     Hubs,
@@ -56,6 +63,8 @@ pub enum Scenario {
     Latency,
     /// 5,000 idle subscribers.
     Memory,
+    /// The same over TLS.
+    TlsMemory,
     /// 1,000 subscribers lose their sockets, miss 100 messages, and reconnect together.
     Resume,
     /// With compression: fan-out of 2 kB of JSON to 1,000 subscribers, one message at a time.
@@ -75,7 +84,8 @@ pub enum Scenario {
 /// The settings that all scenarios of a run share.
 #[derive(Clone, Copy)]
 pub struct Plan {
-    pub server_core: usize,
+    /// `None` lets the server use all cores.
+    pub server_core: Option<usize>,
     pub window: Window,
     /// Limits the number of subscribers in every scenario.
     pub subscribers_max: usize,
@@ -119,9 +129,10 @@ impl Scenario {
 
     fn shape(self, subscribers_max: usize) -> Shape {
         let (groups, group_size) = match self {
+            Self::Paced200 | Self::Paced2000 => (subscribers_max.min(100) as u16, 1),
             Self::Pairs | Self::Hubs => (subscribers_max.min(500) as u16, 1),
             Self::Latency => (1, 200),
-            Self::Memory | Self::IdleMemory => (1, CLIENTS_MAX),
+            Self::Memory | Self::TlsMemory | Self::IdleMemory => (1, CLIENTS_MAX),
             _ => (1, 1_000),
         };
         let payload_bytes = match self {
@@ -140,7 +151,7 @@ impl Scenario {
 
     fn measure(self, installed: &Installed, plan: Plan, outcome: &mut Outcome) -> Result<()> {
         let transport = match self {
-            Self::Tls => Transport::Tls,
+            Self::Paced200 | Self::Paced2000 | Self::Tls | Self::TlsMemory => Transport::Tls,
             _ if self.is_compressed() => Transport::Compressed,
             _ => Transport::Plain,
         };
@@ -163,11 +174,13 @@ impl Scenario {
         fleet.connect(subscribers..subscribers + usize::from(shape.groups))?;
         fleet.settle()?;
         let figures = match self {
+            Self::Paced200 => paced(&mut fleet, subject, plan.window, 200),
+            Self::Paced2000 => paced(&mut fleet, subject, plan.window, 2_000),
             Self::Burst1 | Self::Pairs | Self::Hubs => cpu(&mut fleet, subject, plan.window, 1),
             Self::Burst8 | Self::Large | Self::Tls => cpu(&mut fleet, subject, plan.window, 8),
             Self::Burst64 => cpu(&mut fleet, subject, plan.window, 64),
-            Self::Latency => latency(&mut fleet, plan.window),
-            Self::Memory => memory(&mut fleet, subject),
+            Self::Latency => paced(&mut fleet, subject, plan.window, 200),
+            Self::Memory | Self::TlsMemory => memory(&mut fleet, subject),
             Self::Resume => resume(&mut fleet),
             Self::SmallJson | Self::LargeJson => cpu(&mut fleet, subject, plan.window, 1),
             Self::JsonMemory => memory_before_and_after(&mut fleet, subject),
@@ -222,32 +235,78 @@ fn cpu(
     ])
 }
 
-/// Publishes on a fixed schedule. Latency counts from the scheduled time, to avoid coordinated omission.
-fn latency(fleet: &mut Fleet, window: Window) -> Result<Vec<(Figure, f64)>> {
+/// Measures CPU time per delivery and latency, while the publishers take turns at `rate` messages a second in all.
+/// Latency counts from the time at which a message is due, to avoid coordinated omission.
+fn paced(
+    fleet: &mut Fleet,
+    subject: &Subject,
+    window: Window,
+    rate: u32,
+) -> Result<Vec<(Figure, f64)>> {
     subscribe(fleet)?;
     fleet.arrivals = Some(Vec::new());
-    let start = Instant::now();
-    // `subscribe` has sent message 0, so the schedule starts with message 1.
-    let due = |number: u64| start + PUBLISH_INTERVAL * number as u32;
-    // The window is doubled, because the 99th percentile needs a few hundred messages.
-    let measured_from = start + window.warmup;
-    let end = start + window.warmup + 2 * window.measured;
-    for time in (1..).map(due).take_while(|time| *time <= end) {
-        fleet.run_until(time)?;
-        fleet.publish(1)?;
-    }
+    let schedule = Schedule {
+        start: Instant::now(),
+        interval: Duration::from_secs(1) / rate,
+        publishers: fleet.groups(),
+    };
+    let mut meter = Meter::new(subject, window);
+    let mut turn = 0;
+    let measurement = loop {
+        let stamp = schedule.stamp(turn);
+        fleet.run_until(schedule.due(stamp))?;
+        fleet.publish_to(stamp.publisher, 1)?;
+        turn += 1;
+        // A server that falls behind must not seem cheaper for it, so only finished deliveries count.
+        let counts = fleet.counts();
+        if let Some(measurement) = meter.update(counts.expected - counts.lost)? {
+            break measurement;
+        }
+        ensure!(
+            schedule.start.elapsed() < window.warmup + window.measured + STALL_TIMEOUT,
+            "nothing is delivered"
+        );
+    };
     fleet.settle()?;
-    let arrivals = fleet.arrivals.take().unwrap_or_default().into_iter();
-    let measured = arrivals.filter(|(number, _)| due(*number) > measured_from);
-    let latency = Latency::of(
-        measured
-            .map(|(number, arrived_at)| arrived_at - due(number))
-            .collect(),
-    )?;
+
+    let mut times = Vec::new();
+    for (stamp, arrived_at) in fleet.arrivals.take().unwrap_or_default() {
+        let due = schedule.due(stamp);
+        if due >= schedule.start + window.warmup {
+            times.push(arrived_at - due);
+        }
+    }
+    let latency = Latency::of(times)?;
     Ok(vec![
+        (Figure::CpuUs, measurement.cpu_ns_per_operation() / 1e3),
         (Figure::P50Ms, latency.median_ms),
         (Figure::P99Ms, latency.p99_ms),
     ])
+}
+
+/// The times at which the messages of a paced load are due.
+struct Schedule {
+    start: Instant,
+    /// The time from one publisher's turn to that of the next.
+    interval: Duration,
+    publishers: u16,
+}
+
+impl Schedule {
+    /// Returns the message of a turn. Each publisher starts with message 1, because [`subscribe`] has sent message 0.
+    fn stamp(&self, turn: u32) -> Stamp {
+        let publishers = u32::from(self.publishers);
+        Stamp {
+            publisher: (turn % publishers) as u16,
+            number: u64::from(turn / publishers) + 1,
+        }
+    }
+
+    fn due(&self, stamp: Stamp) -> Instant {
+        let earlier_messages = stamp.number.saturating_sub(1) as u32;
+        let turn = earlier_messages * u32::from(self.publishers) + u32::from(stamp.publisher);
+        self.start + self.interval * turn
+    }
 }
 
 fn memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
@@ -302,4 +361,31 @@ fn resume(fleet: &mut Fleet) -> Result<Vec<(Figure, f64)>> {
         Figure::ResumeMs,
         start.elapsed().as_secs_f64() * 1e3,
     )])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::ledger::Ledger;
+
+    #[test]
+    fn each_turn_is_due_one_interval_later_and_has_the_stamp_that_the_ledger_gives_it() {
+        for publishers in [1, 3] {
+            let schedule = Schedule {
+                start: Instant::now(),
+                interval: Duration::from_millis(5),
+                publishers,
+            };
+            let mut ledger = Ledger::new(publishers, 1);
+            for group in 0..publishers {
+                ledger.publish(group);
+            }
+            for turn in 0..10 {
+                let stamp = schedule.stamp(turn);
+                assert_eq!(stamp, ledger.publish(stamp.publisher));
+                let wait = schedule.due(stamp) - schedule.start;
+                assert_eq!(wait.as_millis(), 5 * u128::from(turn));
+            }
+        }
+    }
 }

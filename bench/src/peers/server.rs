@@ -227,11 +227,11 @@ impl Server {
 }
 
 impl Installed {
-    /// Starts a fresh process on `core`, and waits until it listens. Its output goes to `server.log`.
+    /// Starts a fresh process on `core` if one is given, and waits until it listens. Its output goes to `server.log`.
     ///
     /// # Errors
     /// Fails if the process exits, or does not listen within 20 seconds.
-    pub fn start(&self, core: usize, transport: Transport) -> Result<Running> {
+    pub fn start(&self, core: Option<usize>, transport: Transport) -> Result<Running> {
         let scratch = ScratchDirectory::create(&self.directory, "peers")?;
         let identity = (transport == Transport::Tls)
             .then(|| Identity::create(scratch.path()))
@@ -245,7 +245,7 @@ impl Installed {
         let log_file = self.directory.join("server.log");
         let log = File::create(&log_file)?;
         command.stdout(log.try_clone()?).stderr(log);
-        let mut process = spawn_on(Some(core), || Process::start(&mut command))?;
+        let mut process = spawn_on(core, || Process::start(&mut command))?;
 
         let started_at = Instant::now();
         let listens = |address| TcpStream::connect(address).is_ok();
