@@ -173,13 +173,17 @@ impl Scenario {
         let subscribers = fleet.subscribers();
         fleet.connect(subscribers..subscribers + usize::from(shape.groups))?;
         fleet.settle()?;
+        // At 200 messages a second, the 99th percentile needs more time.
+        let long_window = Window {
+            measured: 2 * plan.window.measured,
+            ..plan.window
+        };
         let figures = match self {
-            Self::Paced200 => paced(&mut fleet, subject, plan.window, 200),
+            Self::Paced200 | Self::Latency => paced(&mut fleet, subject, long_window, 200),
             Self::Paced2000 => paced(&mut fleet, subject, plan.window, 2_000),
             Self::Burst1 | Self::Pairs | Self::Hubs => cpu(&mut fleet, subject, plan.window, 1),
             Self::Burst8 | Self::Large | Self::Tls => cpu(&mut fleet, subject, plan.window, 8),
             Self::Burst64 => cpu(&mut fleet, subject, plan.window, 64),
-            Self::Latency => paced(&mut fleet, subject, plan.window, 200),
             Self::Memory | Self::TlsMemory => memory(&mut fleet, subject),
             Self::Resume => resume(&mut fleet),
             Self::SmallJson | Self::LargeJson => cpu(&mut fleet, subject, plan.window, 1),
@@ -243,12 +247,13 @@ fn paced(
     window: Window,
     rate: u32,
 ) -> Result<Vec<(Figure, f64)>> {
-    subscribe(fleet)?;
+    let first_number = warm_up(fleet, window.warmup)?;
     fleet.arrivals = Some(Vec::new());
     let schedule = Schedule {
         start: Instant::now(),
         interval: Duration::from_secs(1) / rate,
         publishers: fleet.groups(),
+        first_number,
     };
     let mut meter = Meter::new(subject, window);
     let mut turn = 0;
@@ -284,26 +289,42 @@ fn paced(
     ])
 }
 
+/// Subscribes, and saturates the server for `time`. A slow load alone would leave a just-in-time compiler cold. Returns the
+/// number of messages that each publisher has sent.
+fn warm_up(fleet: &mut Fleet, time: Duration) -> Result<u64> {
+    subscribe(fleet)?;
+    let mut messages = 1;
+    let started_at = Instant::now();
+    while started_at.elapsed() < time {
+        fleet.publish(1)?;
+        fleet.settle()?;
+        messages += 1;
+    }
+    Ok(messages)
+}
+
 /// The times at which the messages of a paced load are due.
 struct Schedule {
     start: Instant,
     /// The time from one publisher's turn to that of the next.
     interval: Duration,
     publishers: u16,
+    /// The number of each publisher's first message in this schedule.
+    first_number: u64,
 }
 
 impl Schedule {
-    /// Returns the message of a turn. Each publisher starts with message 1, because [`subscribe`] has sent message 0.
+    /// Returns the message of a turn.
     fn stamp(&self, turn: u32) -> Stamp {
         let publishers = u32::from(self.publishers);
         Stamp {
             publisher: (turn % publishers) as u16,
-            number: u64::from(turn / publishers) + 1,
+            number: self.first_number + u64::from(turn / publishers),
         }
     }
 
     fn due(&self, stamp: Stamp) -> Instant {
-        let earlier_messages = stamp.number.saturating_sub(1) as u32;
+        let earlier_messages = stamp.number.saturating_sub(self.first_number) as u32;
         let turn = earlier_messages * u32::from(self.publishers) + u32::from(stamp.publisher);
         self.start + self.interval * turn
     }
@@ -375,6 +396,7 @@ mod tests {
                 start: Instant::now(),
                 interval: Duration::from_millis(5),
                 publishers,
+                first_number: 1,
             };
             let mut ledger = Ledger::new(publishers, 1);
             for group in 0..publishers {
