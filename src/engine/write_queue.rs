@@ -20,8 +20,8 @@ use tokio::task::{coop, yield_now};
 
 use crate::telemetry::Counters;
 
-/// The first socket in the queue starts a loop, and then one in this many. Waking another thread costs more than a small
-/// write, so a lone publish shares one loop between its member and its ack.
+/// One in this many queued sockets starts a loop, beginning with the first. Waking another thread costs more than a small
+/// write, so one loop writes both a lone message and its ack.
 const SOCKETS_PER_START: usize = 2;
 /// The most sockets that a loop takes from the queue at once.
 const BATCH_SOCKETS_MAX: usize = 16;
@@ -115,7 +115,7 @@ impl WriteQueue {
         }
         sockets.push_back(socket);
         state.len += 1;
-        let starts_loop = state.len % SOCKETS_PER_START == 1;
+        let starts_loop = (state.len - 1).is_multiple_of(SOCKETS_PER_START);
         if !starts_loop || state.loops == self.loops_max {
             return;
         }
