@@ -212,11 +212,10 @@ const TROUBLES = {
     );
     const { search } = new URL(await gateway.url(["g"]));
     const url = `${gateway.endpoint}/client/hubs/chat/groups/g/events${search}`;
-    // One more than the handler gets at once.
-    for (let count = 0; count < 129; count++) {
-      http.get(url, { agent: false }).on("error", () => {});
-    }
-    return [gateway, { ConnectsWaiting() {} }];
+    const connect = () => http.get(url, { agent: false }).on("error", () => {});
+    // As many as the handler gets at once. Clients must keep coming, because the gateway probes the handler with those that wait.
+    for (let count = 0; count < 128; count++) connect();
+    return [gateway, { ConnectsWaiting: connect }];
   },
 
   async badClientsAndHandler(t) {
