@@ -83,6 +83,43 @@ pub fn written_bytes(pid: u32) -> Result<u64> {
     Ok(bytes.context("no write_bytes")?.parse()?)
 }
 
+/// The time of all cores since the machine has started, in clock ticks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CoreTime {
+    total: u64,
+    /// The time in which a core of a virtual machine had work, but the host ran something else.
+    stolen: u64,
+}
+
+impl CoreTime {
+    /// Reads the current time.
+    ///
+    /// # Errors
+    /// `/proc` is not readable.
+    pub fn now() -> Result<Self> {
+        Self::parse(&fs::read_to_string("/proc/stat")?)
+    }
+
+    /// Returns the share of the time since `earlier` that the host has stolen, in per cent. The load average does not show it.
+    pub fn stolen_percent_since(self, earlier: Self) -> f64 {
+        let stolen = self.stolen.saturating_sub(earlier.stolen);
+        let total = self.total.saturating_sub(earlier.total).max(1);
+        100.0 * stolen as f64 / total as f64
+    }
+
+    /// The first line has user, nice, system, idle, iowait, irq, softirq and steal. Its further fields repeat parts of those.
+    fn parse(stat: &str) -> Result<Self> {
+        let mut ticks: Vec<u64> = Vec::new();
+        for field in stat.split_whitespace().skip(1).take(8) {
+            ticks.push(field.parse()?);
+        }
+        Ok(Self {
+            total: ticks.iter().sum(),
+            stolen: *ticks.get(7).context("no stolen time")?,
+        })
+    }
+}
+
 /// The machine a figure was taken on.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Machine {
@@ -163,6 +200,15 @@ fn parse_cpuinfo(cpus: &str) -> (String, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_stolen_share_is_of_all_time_between_two_readings() {
+        let before = CoreTime::parse("cpu  100 0 50 900 0 0 0 7 60 0\ncpu0 1").unwrap();
+        let after = CoreTime::parse("cpu  200 0 70 930 0 0 0 57 160 0\ncpu0 2").unwrap();
+        assert_eq!(after.stolen_percent_since(before), 25.0);
+        assert_eq!(after.stolen_percent_since(after), 0.0);
+        assert!(CoreTime::parse("cpu  1 2 3 4").is_err());
+    }
 
     #[test]
     fn reads_the_kernels_formats() {

@@ -5,18 +5,21 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use super::results::Results;
+use super::results::{Outcome, Results};
 use super::scenario::{CLIENTS_MAX, Plan, Scenario};
 use super::server::{Installed, Server};
 use crate::compare::{GatewayArgs, RoundsArgs};
 use crate::process::{self, ScratchDirectory};
+use crate::procfs::CoreTime;
 use crate::report;
 use crate::stats::Latency;
 
+/// The most times that a scenario is run on one server in a round, while the host steals too much time.
+const ATTEMPTS_MAX: usize = 200;
 /// The number of syncs that are timed before each round.
 const SYNC_COUNT: usize = 200;
 /// The size of the write before each of those syncs: about that of a stored message.
@@ -41,6 +44,9 @@ pub struct RunArgs {
     /// Let the servers and the generator share all cores. A server then starts a worker thread for each.
     #[arg(long, conflicts_with_all = ["server_core", "generator_core"])]
     unpinned: bool,
+    /// On a virtual machine, repeat a measurement if the host has stolen more than this share of the cores' time.
+    #[arg(long, default_value_t = 100.0, value_name = "PERCENT")]
+    stolen_max: f64,
     /// The directory for the installed servers, their data and the raw results. It should be on a real disk.
     #[arg(long, default_value = "target/peers")]
     directory: PathBuf,
@@ -97,6 +103,7 @@ impl Progress {
         scenarios: &[Scenario],
         servers: &[Installed],
         plan: Plan,
+        stolen_max: f64,
     ) -> Result<()> {
         let started_at = Instant::now();
         let round = self.rounds + 1;
@@ -111,7 +118,15 @@ impl Progress {
                 if !scenario.suits(server) {
                     continue;
                 }
-                let outcome = scenario.run(installed, plan);
+                let outcome = repeat_until_quiet(stolen_max, || {
+                    let before = CoreTime::now()?;
+                    let outcome = scenario.run(installed, plan);
+                    let stolen = CoreTime::now()?.stolen_percent_since(before);
+                    if stolen > stolen_max {
+                        writeln!(io::stderr(), "the host stole {stolen:.1} % of the time")?;
+                    }
+                    Ok((outcome, stolen))
+                })?;
                 let seconds = (self.elapsed + started_at.elapsed()).as_secs_f64();
                 let name = server.name();
                 let label = format!("{seconds:.1} s, round {round}, {scenario:?}, {name}");
@@ -131,7 +146,8 @@ impl Progress {
 /// Runs the rounds that are missing, and saves the raw results in `NAME.json` in the directory.
 ///
 /// # Errors
-/// Fails if a file can't be written, or the gateway can't be run. The failures of servers are part of the result.
+/// Fails if a file can't be written, the gateway can't be run, or the machine does not become quiet. The failures of servers
+/// are part of the result.
 pub fn run(
     name: &str,
     args: &RunArgs,
@@ -186,13 +202,29 @@ pub fn run(
     progress.results.measured_seconds = plan.window.measured.as_secs_f64();
     while progress.rounds < args.schedule.rounds {
         progress.results.sync_ms.push(sync_ms(&directory)?);
-        progress.run_round(scenarios, &servers, plan)?;
+        progress.run_round(scenarios, &servers, plan, args.stolen_max)?;
         progress.save(&unfinished)?;
     }
     let results = serde_json::to_vec(&progress.results)?;
     fs::write(directory.join(format!("{name}.json")), results)?;
     fs::remove_file(unfinished)?;
     Ok(progress)
+}
+
+/// Repeats `attempt`, which returns an outcome and the per cent of time that the host stole from it, until that is at most
+/// `stolen_max`. An outcome with a failure or a wrong delivery is never dropped.
+fn repeat_until_quiet(
+    stolen_max: f64,
+    mut attempt: impl FnMut() -> Result<(Outcome, f64)>,
+) -> Result<Outcome> {
+    for _ in 0..ATTEMPTS_MAX {
+        let (outcome, stolen) = attempt()?;
+        let has_failed = outcome.error.is_some() || outcome.counts.faults() > 0;
+        if has_failed || stolen <= stolen_max {
+            return Ok(outcome);
+        }
+    }
+    bail!("the machine is not quiet. The same command continues after the last whole round")
 }
 
 /// Returns the median time that the disk of `directory` takes to sync a small write, in milliseconds.
@@ -234,7 +266,27 @@ pub fn chosen<T: ValueEnum + PartialEq>(listed: &[T]) -> Vec<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::results::Outcome;
+
+    /// Returns the number of attempts, and whether one was accepted. The last share repeats.
+    fn attempts(stolen: &[f64], duplicated: u64) -> (usize, bool) {
+        let mut count = 0;
+        let result = repeat_until_quiet(2.0, || {
+            let mut outcome = Outcome::default();
+            outcome.counts.duplicated = duplicated;
+            let share = stolen[count.min(stolen.len() - 1)];
+            count += 1;
+            Ok((outcome, share))
+        });
+        (count, result.is_ok())
+    }
+
+    #[test]
+    fn a_disturbed_measurement_is_repeated_unless_a_delivery_went_wrong() {
+        assert_eq!(attempts(&[2.0], 0), (1, true));
+        assert_eq!(attempts(&[30.0, 2.1, 0.0], 0), (3, true));
+        assert_eq!(attempts(&[30.0], 1), (1, true));
+        assert_eq!(attempts(&[30.0], 0), (ATTEMPTS_MAX, false));
+    }
 
     #[test]
     fn only_a_run_with_the_same_setup_continues() {

@@ -66,7 +66,7 @@ impl Part {
             Self::ExactlyOnce => "exactly-once --rounds 5 --warmup 0.3 --measured 0.7",
             Self::Subscriptions => "subscriptions --rounds 3",
             Self::Ordered => "ordered --rounds 3 --measured 0.5",
-            Self::Peers => "peers --rounds 11 --warmup 1 --measured 2",
+            Self::Peers => "peers --rounds 11 --warmup 1 --measured 2 --stolen-max 3",
             Self::Compression => "compression --rounds 7 --warmup 0.5 --measured 2",
         }
     }
