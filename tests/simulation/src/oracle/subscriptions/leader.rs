@@ -47,7 +47,9 @@ impl Subscriptions {
         if turns.spared.is_some() {
             self.paths.push(Path::WorkerSpared);
         }
-        let was_due = queue.has_first_attempt_due(assigned, planned_at);
+        // A delay may not have ended by the leader's own clock.
+        let leader_time_min = Time(planned_at.0.saturating_sub(self.skew_ms));
+        let was_due = queue.has_first_attempt_due(assigned, leader_time_min);
         let mut given = Given::default();
         let mut delivered = Vec::new();
         let mut served = Vec::new();
