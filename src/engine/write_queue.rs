@@ -20,9 +20,6 @@ use tokio::task::{coop, yield_now};
 
 use crate::telemetry::Counters;
 
-/// One in this many queued sockets starts a loop, beginning with the first. Waking another thread costs more than a small
-/// write, so one loop writes both a lone message and its ack.
-const SOCKETS_PER_START: usize = 2;
 /// The most sockets that a loop takes from the queue at once.
 const BATCH_SOCKETS_MAX: usize = 16;
 /// The number of sockets after which a loop yields to other tasks. With far fewer, a fast publisher could fill the
@@ -115,8 +112,7 @@ impl WriteQueue {
         }
         sockets.push_back(socket);
         state.len += 1;
-        let starts_loop = (state.len - 1).is_multiple_of(SOCKETS_PER_START);
-        if !starts_loop || state.loops == self.loops_max {
+        if state.loops == self.loops_max {
             return;
         }
         state.loops += 1;
@@ -301,41 +297,19 @@ mod tests {
         let queue = WriteQueue::new(Handle::current(), Arc::default());
         // Each write occupies its thread until three are under way, and the test has counted the loops.
         let barrier = Arc::new(Barrier::new(4));
-        let mut blocking = Vec::new();
-        for _ in 0..3 {
-            let in_write = Arc::clone(&barrier);
-            blocking.push(push_sockets(&queue, 1, move || {
-                in_write.wait();
-            }));
-            while queue.state.lock().len > 0 {
-                yield_now().await;
-            }
+        let in_write = Arc::clone(&barrier);
+        let mut blocking = push_sockets(&queue, 3, move || {
+            in_write.wait();
+        });
+        while queue.state.lock().len > 0 {
+            yield_now().await;
         }
         let mut waiting = push_sockets(&queue, 1, || {});
         let loops = queue.state.lock().loops;
         barrier.wait();
         assert_eq!(loops, 3);
-        for events in &mut blocking {
-            assert_eq!(events.recv().await, Some(Event::Written(0)));
-        }
+        while blocking.recv().await.is_some() {}
         assert_eq!(waiting.recv().await, Some(Event::Written(0)));
-    }
-
-    #[tokio::test]
-    async fn two_sockets_share_a_loop_and_more_get_further_ones() {
-        // This runtime starts no loop until the test waits.
-        let mut queue = WriteQueue::new(Handle::current(), Arc::default());
-        Arc::get_mut(&mut queue).unwrap().loops_max = 3;
-        let mut loops = Vec::new();
-        let mut sockets = Vec::new();
-        for _ in 0..7 {
-            sockets.push(push_sockets(&queue, 1, || {}));
-            loops.push(queue.state.lock().loops);
-        }
-        assert_eq!(loops, [1, 1, 2, 2, 3, 3, 3]);
-        for events in &mut sockets {
-            assert_eq!(events.recv().await, Some(Event::Written(0)));
-        }
     }
 
     #[tokio::test]
