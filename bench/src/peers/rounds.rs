@@ -122,9 +122,6 @@ impl Progress {
                     let before = CoreTime::now()?;
                     let outcome = scenario.run(installed, plan);
                     let stolen = CoreTime::now()?.stolen_percent_since(before);
-                    if stolen > stolen_max {
-                        writeln!(io::stderr(), "the host stole {stolen:.1} % of the time")?;
-                    }
                     Ok((outcome, stolen))
                 })?;
                 let seconds = (self.elapsed + started_at.elapsed()).as_secs_f64();
@@ -223,6 +220,7 @@ fn repeat_until_quiet(
         if has_failed || stolen <= stolen_max {
             return Ok(outcome);
         }
+        writeln!(io::stderr(), "the host stole {stolen:.1} % of the time")?;
     }
     bail!("the machine is not quiet. The same command continues after the last whole round")
 }
