@@ -43,7 +43,25 @@ pub const COMPRESSED: Layout = Layout {
     references: &[(Server::OncewireMemory, "ours")],
 };
 
-const SECTIONS: [Section; 4] = [
+const SECTIONS: [Section; 6] = [
+    (
+        "100 paced pairs over wss, at 200 messages a second",
+        "paced-200",
+        &[
+            ("CPU at 200, µs", Scenario::Paced200, Figure::CpuUs),
+            ("p50 at 200, ms", Scenario::Paced200, Figure::P50Ms),
+            ("p99 at 200, ms", Scenario::Paced200, Figure::P99Ms),
+        ],
+    ),
+    (
+        "100 paced pairs over wss, at 2,000 messages a second",
+        "paced-2000",
+        &[
+            ("CPU at 2,000, µs", Scenario::Paced2000, Figure::CpuUs),
+            ("p50 at 2,000, ms", Scenario::Paced2000, Figure::P50Ms),
+            ("p99 at 2,000, ms", Scenario::Paced2000, Figure::P99Ms),
+        ],
+    ),
     (
         "CPU per delivery, in fan-out to 1,000 subscribers",
         "fanout",
@@ -57,7 +75,7 @@ const SECTIONS: [Section; 4] = [
         "CPU per delivery, in other loads",
         "loads",
         &[
-            ("500 pairs, µs", Scenario::Pairs, Figure::CpuUs),
+            ("500 saturated pairs, µs", Scenario::Pairs, Figure::CpuUs),
             ("Over 100 hubs, µs", Scenario::Hubs, Figure::CpuUs),
             ("2 KB payloads, µs", Scenario::Large, Figure::CpuUs),
             ("TLS, µs", Scenario::Tls, Figure::CpuUs),
@@ -78,6 +96,11 @@ const SECTIONS: [Section; 4] = [
             (
                 "Memory per connection, KiB",
                 Scenario::Memory,
+                Figure::ConnectionKib,
+            ),
+            (
+                "The same over wss, KiB",
+                Scenario::TlsMemory,
                 Figure::ConnectionKib,
             ),
             (
@@ -120,15 +143,24 @@ const COMPRESSED_SECTIONS: [Section; 3] = [
     ),
 ];
 
-const README_COLUMNS: [Column; 5] = [
-    ("CPU, fan-out", Scenario::Burst1, Figure::CpuUs),
-    ("CPU, bursts", Scenario::Burst64, Figure::CpuUs),
-    ("CPU, one-to-one", Scenario::Pairs, Figure::CpuUs),
-    ("Median latency", Scenario::Latency, Figure::P50Ms),
+const README_COLUMNS: [Column; 6] = [
+    ("Paced pairs, wss: CPU", Scenario::Paced200, Figure::CpuUs),
     (
-        "Memory per connection",
-        Scenario::Memory,
+        "Paced pairs, wss: median latency",
+        Scenario::Paced200,
+        Figure::P50Ms,
+    ),
+    (
+        "Idle, wss: memory",
+        Scenario::TlsMemory,
         Figure::ConnectionKib,
+    ),
+    ("Saturated pairs, ws: CPU", Scenario::Pairs, Figure::CpuUs),
+    ("Fan-out, ws: CPU", Scenario::Burst1, Figure::CpuUs),
+    (
+        "Fan-out, ws: median latency",
+        Scenario::Latency,
+        Figure::P50Ms,
     ),
 ];
 
@@ -198,6 +230,17 @@ pub fn rounds(results: &Results) -> String {
     format!(
         "These are the medians of {count} rounds. **They name no winner**, which takes \
          {ROUNDS_MIN} rounds of at least {MEASURED_SECONDS_MIN} s."
+    )
+}
+
+/// Says how long the disk took to sync, which each publish to the disk store waits for.
+pub fn sync_time(results: &Results) -> String {
+    let time = match Summary::of(results.sync_ms.iter().copied()) {
+        Ok(milliseconds) => format!("{} ms", two_digits(milliseconds.median)),
+        Err(_) => NOT_MEASURED.to_owned(),
+    };
+    format!(
+        "Surviving a power failure has a price: each publish waits for a sync, which alone takes this disk {time}."
     )
 }
 
@@ -463,10 +506,14 @@ mod tests {
         let mut results = long_results();
         results.remove_other_build();
         let text = overview(&results);
+        let mut headings = text.split('|').map(str::trim);
+        let fan_out = headings
+            .position(|heading| heading == "Fan-out, ws: CPU")
+            .unwrap();
         let mut rows = Vec::new();
         for line in text.lines().skip(2) {
             let cells = Vec::from_iter(line.split('|').map(str::trim));
-            rows.push((cells[1], cells[3]));
+            rows.push((cells[1], cells[fan_out]));
         }
         let expected = [
             ("Oncewire, disk", "1.0×"),
@@ -525,7 +572,7 @@ mod tests {
             "| Centrifugo | 8.00<br>2.00× memory",
             "<br>1 of 2 rounds failed |",
             "| Socket.IO | failed |",
-            "| uWebSockets, bare | not measured | can't resume |",
+            "| uWebSockets, bare | not measured | not measured | can't resume |",
             "| Centrifugo | not measured | has no hubs |",
         ];
         assert_contains(&PLAIN.tables(&results()), &parts);

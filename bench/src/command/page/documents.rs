@@ -46,8 +46,9 @@ pub fn render(repository: &Path) -> Result<Vec<(String, String)>> {
     }
 
     let overview = format!(
-        "{}\n{}\n{}",
+        "{}\n{}\n{}\n{}",
         comparison::overview(&peers),
+        comparison::sync_time(&peers),
         comparison::rounds(&peers),
         runs.origin(&[Part::Peers])
     );
@@ -76,6 +77,7 @@ fn page_texts(runs: &Runs, peers: &Results) -> Result<Vec<(&'static str, String)
     Ok(vec![
         ("origin", runs.origin(Part::value_variants())),
         ("rounds", comparison::rounds(peers)),
+        ("sync", comparison::sync_time(peers)),
         ("servers", comparison::servers(peers)),
         ("comparison", comparison::PLAIN.tables(peers)),
         ("capacity", tables::capacity(&runs.values(Part::Capacity)?)),
@@ -174,12 +176,19 @@ impl Runs {
 
     /// Returns a table of the parts, with links to their raw results.
     fn commands(&self) -> String {
-        let mut table = Table::new(["Part", "Arguments of `oncewire-bench`", "Commit", "Seconds"]);
+        let mut table = Table::new([
+            "Part",
+            "Arguments of `oncewire-bench`",
+            "Commit",
+            "Load at the start",
+            "Seconds",
+        ]);
         for (part, run) in &self.0 {
             let name = part.name();
             let cells = [
                 format!("`{}`", run.command),
                 format!("`{}`", run.commit),
+                run.machine.load_average.clone(),
                 run.seconds.to_string(),
             ];
             table.add(&format!("[{name}](benchmarks/{name}.json)"), cells);
