@@ -225,7 +225,7 @@ pub fn rounds(results: &Results) -> String {
     let count = results.round_count();
     if results.is_enough(count) {
         let seconds = results.measured_seconds;
-        return format!("These are the medians of {count} rounds of {seconds} s.");
+        return format!("These are the medians of {count} rounds of {seconds} s or more.");
     }
     format!(
         "These are the medians of {count} rounds. **They name no winner**, which takes \
