@@ -76,8 +76,9 @@ export class Sender {
 
   /** Publishes a message to each of `groups`. */
   async send(groups, { bytes = 0, ttlSeconds } = {}) {
-    this.#world.note(`messages from ${this.lastId + 1} go to ${groups}`);
     const optional = ttlSeconds !== undefined;
+    const kind = optional ? "expiring messages" : "messages";
+    this.#world.note(`${kind} from ${this.lastId + 1} go to ${groups}`);
     const acks = groups.map((group) => {
       const content = contentOf(this.newText(group, bytes, { optional }));
       const fields = { group, ttlSeconds, ...content };

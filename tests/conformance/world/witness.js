@@ -59,10 +59,16 @@ export class Witness {
   #onFrame(frame) {
     if (frame.event === "connected") this.#onConnected(frame);
     if (frame.type === "ack") this.#onAck(frame);
-    if (frame.type === "message" && frame.sequenceId > this.#sequenceId) {
+    if (frame.type === "message") this.#receive(frame);
+  }
+
+  #receive(frame) {
+    if (frame.sequenceId > this.#sequenceId) {
       this.#sequenceId = frame.sequenceId;
       this.#onMessage(frame);
     }
+    // After a restart, new messages wait for this. One with a short life would expire meanwhile.
+    this.#socket.send({ type: "sequenceAck", sequenceId: this.#sequenceId });
   }
 
   #onConnected({ connectionId, reconnectionToken }) {
