@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use oncewire_soak::storage::{self, Outcome, Target};
 use oncewire_soak::{
-    FastLoad, FeatureLoad, Gateway, GatewayCommand, Round, SlowAckScenario, check_report, run,
+    FastLoad, FeatureLoad, Gateway, GatewayCommand, Request, Round, SlowAckScenario, check_report,
+    run,
 };
 
 use crate::support::{BINARY, patient, scaled_count};
@@ -28,6 +29,16 @@ async fn clients_whose_sockets_are_cut_lose_duplicate_and_reorder_nothing() {
     let report = run(&mut gateway, &round).await.unwrap();
     check_report(&report).unwrap();
     assert!(report.cuts > 0 && report.counts.resumed > 0, "{report}");
+    gateway.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_round_leaves_no_session_for_the_next_one() {
+    let mut gateway = Gateway::start(in_memory()).await.unwrap();
+    run(&mut gateway, &Round::default()).await.unwrap();
+    let request = Request::new("GET", "soak", "groups/everybody/connections");
+    let (_, members) = request.send(gateway.address()).await;
+    assert_eq!(members["value"], serde_json::json!([]));
     gateway.stop().await.unwrap();
 }
 

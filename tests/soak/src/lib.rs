@@ -40,7 +40,7 @@ pub use connection::Counts;
 use connection::{COMMON_GROUP, ClientSpec, RunContext, Stage};
 use fast_load::FAST_HUB;
 pub use fast_load::FastLoad;
-use features::FeatureRun;
+use features::{FEATURE_HUBS, FeatureRun};
 pub use features::{FeatureCounts, FeatureLoad};
 pub use gateway::{Gateway, GatewayCommand, allow_errors_of_damage, send_signal};
 use ledger::{Ledger, Termination};
@@ -265,6 +265,10 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     .context("timed out waiting for the clients to finish")??;
     for hub in [HUB].into_iter().chain(round.fast.map(|_| FAST_HUB)) {
         rest::check_audit(gateway.address(), hub).await?;
+    }
+    // Each start renews the retention of sessions. Left alone, these would collect the messages of all later rounds.
+    for hub in [HUB, FAST_HUB].into_iter().chain(FEATURE_HUBS) {
+        rest::end_sessions(gateway.address(), hub).await?;
     }
     let mut history = shared.history.take();
     history.push(recorder, quiesced(None));

@@ -246,6 +246,17 @@ pub async fn subscription_counts(
     })
 }
 
+/// Ends all sessions of a hub.
+///
+/// # Errors
+/// Fails if the request is refused.
+pub async fn end_sessions(address: SocketAddr, hub: &str) -> Result<()> {
+    let request = Request::new("POST", hub, ":closeConnections");
+    let (status, body) = request.send(address).await;
+    ensure!(status == 204, "closing all of {hub} got {status} {body}");
+    Ok(())
+}
+
 /// Returns a hub's delivery audit.
 ///
 /// # Errors

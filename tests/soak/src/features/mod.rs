@@ -42,6 +42,8 @@ use crate::rest::check_audit;
 const GUARDED_HUB: &str = "guarded";
 const UNGUARDED_HUB: &str = "unguarded";
 const HUBS: [&str; 2] = [GUARDED_HUB, UNGUARDED_HUB];
+/// Every hub that the load uses.
+pub(crate) const FEATURE_HUBS: [&str; 4] = [GUARDED_HUB, UNGUARDED_HUB, history::HUB, QUEUE_HUB];
 /// The message that tells an observer that all streams have ended.
 const END: &str = "end";
 /// Longer than any fault, so only an actor that is stuck reaches it.
