@@ -26,6 +26,7 @@ const END = { event: "end", reader: "r" };
 const LEFT = { event: "left", reader: "r" };
 const HANDLE = { event: "open", reader: "h", group: "g", isHandle: true };
 const HANDLE_GAP = { event: "gap", reader: "h" };
+const HANDLE_END = { event: "end", reader: "h" };
 const PART = { stream: "s" };
 const IN_TRANSACTION = { transaction: "t" };
 
@@ -104,6 +105,11 @@ const REJECTED = {
   "a hole in what a token brings back after a leave": [
     /missed 4/,
     [END, LEFT, read(3), sent(4), read(5)],
+    STRICT,
+  ],
+  "a hole after a handle has closed beside the group's reader": [
+    /missed 3/,
+    [HANDLE, HANDLE_END, sent(3), read(4)],
     STRICT,
   ],
   "a hole after a join that follows a leave": [
@@ -324,6 +330,11 @@ const ACCEPTED = {
     [END, read(3), sent(4), READY, read(5)],
     STRICT,
   ],
+  "nothing between a message that was under way when a handle closed, and a join":
+    [
+      [END, LEFT, HANDLE, sent(3), HANDLE_END, sent(4), READY, got(3), read(5)],
+      STRICT,
+    ],
   "nothing after a message that a leave's ack has overtaken": [
     [END, sent(3), LEFT, got(3), sent(4), read(5)],
     STRICT,
