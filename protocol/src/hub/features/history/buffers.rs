@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::pages::{BufferPage, Pages};
 use super::partial_sends::PartialSends;
+use super::usage::Usage;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::features::pages::StoredHistoryPages;
 use crate::hub::features::rules::HubRules;
@@ -31,7 +32,7 @@ use crate::log::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Record,
     Rules, Time,
 };
-use crate::session::{Principal, Ranking};
+use crate::session::Principal;
 use crate::wire::{GroupName, Sender, unshare};
 
 /// The bytes that a message counts towards `history_bytes_max` on top of its payload and metadata. Like the
@@ -103,36 +104,6 @@ struct Buffer {
     /// the oldest out of a full buffer, this time is not updated, which saves work on each publish. The cost
     /// is one check that finds nothing expired.
     due_at: Time,
-}
-
-/// The number of messages and their size, as counted against `history_bytes_max`.
-#[derive(Debug, Default)]
-struct Usage {
-    count: usize,
-    bytes: usize,
-    by_holder: Ranking<(), Principal>,
-    by_group: Ranking<Principal, GroupName>,
-}
-
-impl Usage {
-    /// Replaces a message of `from` bytes with one of `to` bytes. A size of 0 stands for no message.
-    fn update(&mut self, holder: u64, group: &GroupName, from: usize, to: usize) {
-        if from == to {
-            return;
-        }
-        self.count = self.count + usize::from(to > 0) - usize::from(from > 0);
-        self.bytes = self.bytes + to - from;
-        let holder = Principal(holder);
-        self.by_holder.update((), holder, from, to);
-        self.by_group.update(holder, group.clone(), from, to);
-    }
-
-    /// Returns the group in which the largest holder has the most bytes.
-    fn largest_group(&self) -> Option<GroupName> {
-        let (holder, _) = self.by_holder.largest(())?;
-        let (group, _) = self.by_group.largest(holder)?;
-        Some(group)
-    }
 }
 
 /// The size of a hub's history.

@@ -25,6 +25,7 @@ pub mod requests;
 pub mod rewind;
 pub mod selection;
 mod state;
+mod usage;
 pub mod whole_streams;
 
 pub use buffers::History;
