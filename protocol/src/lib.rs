@@ -176,7 +176,8 @@
 //! Each entry of a shared, bounded pool is charged to the hub and principal that caused it, until it is
 //! released. When the pool is full, its largest holder waits, is refused, or loses its own entries. The others
 //! may exceed the capacity by a third of that holder's lead over them ([`session::Pool`] has the exact rule).
-//! The fold ranks the holders of message ids and history within the hub, from the log alone.
+//! The fold ranks the holders of message ids and history within the hub, from the log alone. A full history drops the
+//! hub's oldest message instead, while no principal or group holds more than an eighth of it.
 //!
 //! A session whose `Ended` record cannot be appended is doomed. Its socket is closed, and the append is
 //! retried. Its outbox is freed, unless the log is shared. Attempts to resume it are left undecided (R10),

@@ -14,7 +14,7 @@ use minicbor::{Decode, Encode};
 use super::{CheckpointError, MessageRef, decode_part, encode_part};
 use crate::cbor;
 use crate::log::{ClientKey, Offset, Time};
-use crate::wire::{GroupName, Message};
+use crate::wire::{GroupName, Message, Sender};
 
 /// The place of a message in the log, and the fold's time at its record. A group's history buffer keeps the
 /// mark of the last message that it has pruned, to tell whether a rewind is complete.
@@ -111,6 +111,19 @@ pub enum HistoryItem {
     /// A group whose messages have all been pruned, and the mark of the last one.
     #[n(1)]
     EmptyBuffer(#[cbor(n(0), with = "cbor::shared")] Arc<(GroupName, Mark)>),
+}
+
+impl HistoryItem {
+    /// Returns the item's group. Only a damaged checkpoint has a message without one.
+    pub fn group(&self) -> Option<&GroupName> {
+        match self {
+            Self::Message(kept) => match &kept.message.sender {
+                Sender::Group { group, .. } => Some(group),
+                Sender::Server => None,
+            },
+            Self::EmptyBuffer(empty) => Some(&empty.0),
+        }
+    }
 }
 
 /// The state of a hub's history, apart from the items of its pages.

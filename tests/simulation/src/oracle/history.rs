@@ -197,7 +197,7 @@ impl History {
             counts[index].1 > rule.messages_max || is_too_old(entry, rule, time)
         });
         while self.kept_entries().map(counted_bytes).sum::<u64>() > rules.history_bytes_max {
-            self.evict();
+            self.evict(rules.history_bytes_max);
         }
     }
 
@@ -205,11 +205,33 @@ impl History {
         self.kept.iter().map(|index| &self.entries[*index])
     }
 
-    /// Removes the oldest message of the group in which the largest holder has the most.
-    fn evict(&mut self) {
-        let holder = largest(self.kept_entries(), |entry| entry.holder);
-        let held = self.kept_entries().filter(|it| Some(it.holder) == holder);
-        let group = largest(held, |entry| entry.group.as_str());
+    /// Returns the group that loses its oldest message, because the history is above `limit` bytes.
+    ///
+    /// That is the largest group, or the largest holder's largest if that holder has at least as much. But the group
+    /// must have over an eighth of the limit, or six eighths if it has one message. Otherwise it is the group of the
+    /// oldest message: the largest holder's if that has over an eighth, and else anybody's.
+    fn group_to_evict(&self, limit: u64) -> Option<&str> {
+        let (holder, holder_bytes) = largest(self.kept_entries(), |entry| entry.holder)?;
+        let held = || self.kept_entries().filter(|it| it.holder == holder);
+        let (mut group, mut bytes) = largest(self.kept_entries(), |entry| entry.group.as_str())?;
+        if holder_bytes >= bytes {
+            (group, bytes) = largest(held(), |entry| entry.group.as_str())?;
+        }
+        let firsts = self.kept_entries().filter(|it| it.is_first());
+        let count = firsts.filter(|it| it.group.as_str() == group).count();
+        let eighths = if count == 1 { 6 } else { 1 };
+        if bytes > limit / 8 * eighths {
+            return Some(group);
+        }
+        if holder_bytes > limit / 8 {
+            return Some(held().next()?.group.as_str());
+        }
+        Some(self.kept_entries().next()?.group.as_str())
+    }
+
+    /// Removes one message or stream, because the history is above `limit` bytes.
+    fn evict(&mut self, limit: u64) {
+        let group = self.group_to_evict(limit);
         let position = self
             .kept_entries()
             .position(|entry| Some(entry.group.as_str()) == group);
@@ -446,20 +468,19 @@ fn counted_bytes(entry: &Entry) -> u64 {
     MESSAGE_BYTES + entry.content_bytes
 }
 
-/// Returns the key whose entries have the most bytes. Only the leading eight bits of a sum count, and the greatest
-/// key wins a tie.
+/// Returns the key whose entries have the most bytes, and those bytes. Only the leading eight bits of a sum count, and
+/// the greatest key wins a tie.
 fn largest<'a, K: Copy + Ord>(
     entries: impl Iterator<Item = &'a Entry>,
     key_of: impl Fn(&'a Entry) -> K,
-) -> Option<K> {
+) -> Option<(K, u64)> {
     let mut sums = BTreeMap::<K, u64>::new();
     for entry in entries {
         *sums.entry(key_of(entry)).or_default() += counted_bytes(entry);
     }
     let rounded = |sum: u64| sum - sum % (1 << sum.ilog2().saturating_sub(7));
-    sums.keys()
-        .copied()
-        .max_by_key(|key| (rounded(sums[key]), *key))
+    sums.into_iter()
+        .max_by_key(|(key, sum)| (rounded(*sum), *key))
 }
 
 fn is_too_old(entry: &Entry, rule: &HistoryRule, time: Time) -> bool {

@@ -8,8 +8,7 @@
 //! may take long. So the hub does it in batches between two records (R15). The next record and the next
 //! checkpoint wait until that pruning is done, and so see the same buffers on every gateway.
 //!
-//! Above the hub's limit on bytes, the principal that has published the most of them pays: the group in which it
-//! has the most is pruned.
+//! While the hub's history is above its limit on bytes, `usage` chooses the group to prune.
 //!
 //! A buffer whose messages have all been pruned stays as an empty buffer, which holds only the mark of its
 //! last message. A rewind needs that mark to tell whether it has missed messages.
@@ -186,7 +185,7 @@ impl History {
                 .iter()
                 .map(|item| (item.clone(), item.as_ref().map_or(0, item_bytes)));
             for (number, item, bytes) in history.pages.restore(*id, removed, items)? {
-                let group = group_of(&item)?.clone();
+                let group = item.group()?.clone();
                 let rule = rules.history_rule(group.as_str())?;
                 let is_empty_buffer = matches!(item, HistoryItem::EmptyBuffer(_));
                 if history.empty.contains_key(&group)
@@ -587,7 +586,10 @@ impl History {
         {
             self.enforce_rule(&group.clone(), rules, time);
         } else if self.usage.bytes as u64 > rules.current().history_bytes_max {
-            let Some(group) = self.usage.largest_group() else {
+            let bytes_max = rules.current().history_bytes_max;
+            let buffers = &self.buffers;
+            let is_single = |group: &_| buffers.get(group).is_some_and(|buffer| buffer.count == 1);
+            let Some(group) = self.usage.group_to_prune(bytes_max, &self.pages, is_single) else {
                 return;
             };
             self.evicted_count += 1;
@@ -721,16 +723,6 @@ fn push_to_pages(pages: &mut Pages, message: HistoryMessage) -> (BufferEntry, us
 /// Returns the time at which a message that was kept at `time` expires.
 fn expiry(time: Time, rule: &HistoryRule) -> Time {
     time.plus_seconds(rule.seconds.into())
-}
-
-fn group_of(item: &HistoryItem) -> Option<&GroupName> {
-    match item {
-        HistoryItem::Message(kept) => match &kept.message.sender {
-            Sender::Group { group, .. } => Some(group),
-            Sender::Server => None,
-        },
-        HistoryItem::EmptyBuffer(empty) => Some(&empty.0),
-    }
 }
 
 /// Returns the bytes that a message counts towards `history_bytes_max`, or an empty buffer towards

@@ -3,7 +3,7 @@
 //! messages the group keeps, and for how long.
 //!
 //! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints,
-//!   and `state` applies records to them.
+//!   `usage` chooses what a full history drops, and `state` applies records to them.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
 //! * `partial_sends`: remembers the sends that history can't keep, so that a continuation reports its gap.

@@ -100,6 +100,17 @@ impl Pages {
         self.pages.values()
     }
 
+    /// Iterates over the remaining items whose number is at least `from`, oldest first, with their numbers.
+    pub fn items_from(&self, from: u64) -> impl Iterator<Item = (u64, &HistoryItem)> {
+        let first_page = self.pages.range(..=from).next_back();
+        let first_key = first_page.map_or(0, |(key, _)| *key);
+        let slots = self.pages.range(first_key..).flat_map(move |(_, page)| {
+            let start = page.slots.partition_point(|slot| slot.number < from);
+            &page.slots[start..]
+        });
+        slots.filter_map(|slot| Some((slot.number, slot.item.as_ref()?)))
+    }
+
     /// Returns the id of each page, and the bitmap of its removed items.
     pub fn to_checkpoint(&self) -> Vec<(u64, Vec<u8>)> {
         self.iter()

@@ -85,12 +85,31 @@ fn prune(list: &mut [Sent], world: &World) {
             });
         }
     }
-    while kept_bytes(list.iter()) as u64 > rules.current().history_bytes_max {
-        let holder = largest(list.iter(), |sent| sent.holder);
-        let held = list.iter().filter(|sent| sent.holder == holder);
-        let name = largest(held, |sent| sent.group);
+    let limit = rules.current().history_bytes_max as usize;
+    while kept_bytes(list.iter()) > limit {
+        let name = group_to_prune(list, limit);
         let mut kept = list.iter_mut().filter(|sent| sent.is_kept);
         kept.find(|sent| sent.group == name).unwrap().is_kept = false;
+    }
+}
+
+/// Returns the group that loses its oldest message, because the list is above `limit` bytes.
+fn group_to_prune(list: &[Sent], limit: usize) -> &'static str {
+    let kept = list.iter().filter(|sent| sent.is_kept);
+    let (holder, holder_bytes) = largest(kept.clone(), |sent| sent.holder);
+    let mut held = kept.clone().filter(|sent| sent.holder == holder);
+    let (mut name, mut group_bytes) = largest(kept.clone(), |sent| sent.group);
+    if group_bytes <= holder_bytes {
+        (name, group_bytes) = largest(held.clone(), |sent| sent.group);
+    }
+    let is_single = kept.clone().filter(|sent| sent.group == name).count() == 1;
+    let group_bytes_max = if is_single { limit / 8 * 6 } else { limit / 8 };
+    if group_bytes > group_bytes_max {
+        name
+    } else if holder_bytes > limit / 8 {
+        held.next().unwrap().group
+    } else {
+        kept.clone().next().unwrap().group
     }
 }
 
@@ -99,17 +118,19 @@ fn kept_bytes<'a>(list: impl Iterator<Item = &'a Sent>) -> usize {
     kept.map(|sent| sent.bytes + HISTORY_MESSAGE_BYTES).sum()
 }
 
-/// Returns the key with the most kept bytes. Only the 8 leading bits count, and the greatest key wins a tie.
+/// Returns the key with the most kept bytes, and those bytes. Only the 8 leading bits count, and the greatest key wins a
+/// tie.
 fn largest<'a, K: Ord>(
     list: impl Iterator<Item = &'a Sent> + Clone,
     key: impl Fn(&Sent) -> K,
-) -> K {
+) -> (K, usize) {
     let ranked = list.clone().filter(|sent| sent.is_kept).map(|sent| {
         let bytes = kept_bytes(list.clone().filter(|other| key(other) == key(sent)));
         let ignored_bits = bytes.ilog2().saturating_sub(7);
-        (bytes >> ignored_bits << ignored_bits, key(sent))
+        (bytes >> ignored_bits << ignored_bits, key(sent), bytes)
     });
-    ranked.max().unwrap().1
+    let (_, key, bytes) = ranked.max().unwrap();
+    (key, bytes)
 }
 
 proptest! {
@@ -169,6 +190,48 @@ proptest! {
         world.start();
         world.apply();
         prop_assert_eq!(world.hub.state.history.digest(), before, "a replay gives the same buffers");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    /// With few users or few groups, one of them is above an eighth of the limit. With many of both, none is.
+    #[test]
+    fn a_full_history_drops_what_a_naive_list_drops(
+        user_count in prop_oneof![1..4_usize, 20..40_usize],
+        group_count in prop_oneof![1..4_usize, 20..40_usize],
+        sends in vec((any::<usize>(), any::<usize>(), 0..400_usize), 150),
+    ) {
+        const LIMIT: usize = 20_000;
+        let names = Vec::from_iter((0..group_count).map(|index| &*format!("g{index}").leak()));
+        let mut world = hub(Rules { history_bytes_max: LIMIT as u64, ..keep(1_000) });
+        let mut list = Vec::new();
+        for (user, group, bytes) in sends {
+            let user = format!("u{}", user % user_count);
+            let group = names[group % group_count];
+            let client = world.open_as(&format!("c{}", world.log.len()), &user);
+            world.round_trip(&client, publish(None, group, &"x".repeat(bytes)));
+            let holder = Principal::user(&UserId::new(&user));
+            let offset = world.log.len() as u64 - 1;
+            list.push(Sent { holder, group, offset, time: world.now, bytes, is_kept: true });
+            world.close_normally(&client);
+            if list.len() % 50 == 0 {
+                world.restart_from_checkpoint();
+            }
+            while kept_bytes(list.iter()) > LIMIT {
+                let name = group_to_prune(&list, LIMIT);
+                let oldest = list.iter().position(|sent| sent.group == name);
+                list.remove(oldest.unwrap());
+            }
+        }
+        let mut kept = Vec::new();
+        for name in names {
+            let view = world.hub.history(&group(name), world.now).unwrap();
+            kept.extend(view.messages().map(|kept| kept.message_ref.offset.0));
+        }
+        kept.sort_unstable();
+        prop_assert_eq!(kept, Vec::from_iter(list.iter().map(|sent| sent.offset)));
     }
 }
 

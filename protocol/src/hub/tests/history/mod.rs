@@ -4,6 +4,7 @@ mod buffers;
 mod checkpoints;
 mod continuations;
 mod debts;
+mod eviction;
 mod gateways;
 mod rewind;
 mod streams;
