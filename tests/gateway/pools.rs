@@ -18,6 +18,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
+use crate::gateway::diagnostics::LoggedGateway;
 use crate::support::*;
 
 const OTHER_HUB: &str = "other";
@@ -259,6 +260,44 @@ async fn one_user_alone_may_use_nearly_all_ids() {
             assert_eq!(ack["error"]["name"], error, "{ack}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_full_history_keeps_the_newest_orders_and_warns_once() {
+    const ORDERS: usize = 1_000;
+    const UPDATES: usize = 3;
+    const ORDER_BYTES: usize = UPDATES * (200 + HISTORY_OVERHEAD_BYTES);
+
+    let settings = format!("history_bytes_max = {MIB}\nhistory = [{{ groups = '**' }}]");
+    let gateway = LoggedGateway::start(&settings).await;
+    let request = |method, path: &str| {
+        signed_at(
+            gateway.address(),
+            method,
+            &format!("/api/hubs/{HUB}/{path}"),
+        )
+    };
+    let text = "x".repeat(200);
+    for first in (0..ORDERS).step_by(25) {
+        let mut messages = Vec::new();
+        for order in first..first + 25 {
+            let update = json!({"group": format!("o{order}"), "dataType": "text", "data": text});
+            messages.extend(vec![update; UPDATES]);
+        }
+        let body = json!({"messages": messages});
+        let transaction = with_json(request("POST", ":transaction"), &body);
+        assert!(transaction.send().await.status < 300);
+    }
+
+    let oldest_kept = ORDERS - MIB / ORDER_BYTES;
+    for (order, expected) in [(0, 0), (oldest_kept - 2, 0), (oldest_kept, 3), (999, 3)] {
+        let page = request("GET", &format!("groups/o{order}/messages"));
+        let page = page.send().await.json();
+        assert_eq!(page["value"].as_array().unwrap().len(), expected, "{order}");
+    }
+    let log = gateway.stop().await;
+    let warning = &log.find_one("WARN", "the hub's history is full")["message"];
+    assert!(warning.as_str().unwrap().contains("history_bytes_max"));
 }
 
 #[tokio::test]

@@ -422,10 +422,10 @@ config_tables! {
 
         /// Maximum size of a hub's history, in bytes, for all its groups together. Defaults to 64 MiB, or to
         /// a quarter of `message_memory_bytes_max`, rounded down to a power of two, if that is less. Each
-        /// message counts as its content plus 300 bytes. At the limit, the oldest message is dropped from the
-        /// group in which the largest publisher has the most. This is a hub rule: lowering it needs
-        /// `oncewire rules apply`. Set it if a cluster has gateways with less than 1 GiB of memory and
-        /// different amounts of it.
+        /// message counts as its content plus 300 bytes. At the limit, the oldest messages are dropped, with a
+        /// warning. A publisher or group that holds over an eighth of the limit loses its own messages first.
+        /// This is a hub rule: lowering it needs `oncewire rules apply`. Set it if a cluster has gateways with
+        /// less than 1 GiB of memory and different amounts of it.
         ///
         /// Cost: this much memory in each hub that has a `history` rule. The sum may be at most half of
         /// `message_memory_bytes_max`, and comes on top of it. All hubs that inherit both keys count as one in

@@ -58,6 +58,9 @@ pub(super) const ITERATION_INPUTS_MAX: usize = 256;
 const LONG_ITERATION_MS: u64 = 2;
 /// How often a busy hub looks for a jump of the wall clock, in milliseconds. An idle one looks when it wakes up.
 const CLOCK_OFFSET_PERIOD_MS: u64 = 1_000;
+/// The minimum time between two warnings that a hub's history is full. A history can stay full for months, so a
+/// `LogThrottle` would warn only once in a busy hub, and for each message in a quiet one.
+const HISTORY_WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// The sending side of a hub's inbox. The hub ends when all senders are dropped.
 pub(super) type Inbox = mpsc::Sender<HubMessage>;
@@ -205,6 +208,8 @@ pub(super) struct HubTask {
     append_failure_throttle: LogThrottle,
     page_failure_throttle: LogThrottle,
     evicted_ids_throttle: LogThrottle,
+    /// The time of the last warning that the hub's history is full.
+    history_warned_at: Option<Instant>,
     dropped_presence_throttle: LogThrottle,
     /// The log throttles for dead letters, by hub and subscription.
     dead_letter_throttle: KeyedLogThrottle<String>,
@@ -300,6 +305,7 @@ impl HubTask {
             append_failure_throttle: throttle("appends to the log failed"),
             page_failure_throttle: throttle("pages could not be written or deleted"),
             evicted_ids_throttle: throttle("message ids were forgotten early"),
+            history_warned_at: None,
             dropped_presence_throttle: throttle("presence events were dropped"),
             dead_letter_throttle: KeyedLogThrottle::new("jobs became dead letters"),
             notifications_full_throttle: LogThrottle::new("`disconnected` events were dropped", ""),
@@ -455,7 +461,7 @@ impl HubTask {
     }
 
     /// Warns of the events in an iteration's statistics that need an operator's attention.
-    fn log_warnings(&self, stats: &Stats) {
+    fn log_warnings(&mut self, stats: &Stats) {
         if stats.ended_for_rollback > 0 {
             self.session_ends.warn_of_rollback();
         }
@@ -474,6 +480,15 @@ impl HubTask {
                 hub = %self.name,
                 "message ids are evicted before they expire, so a late retry is published again: raise \
                  message_id_messages_max"
+            );
+        }
+        let is_due = |warned_at: Instant| warned_at.elapsed() >= HISTORY_WARNING_INTERVAL;
+        if stats.history_evicted > 0 && self.history_warned_at.is_none_or(is_due) {
+            self.history_warned_at = Some(Instant::now());
+            tracing::warn!(
+                hub = %self.name,
+                "the hub's history is full, so its oldest messages are dropped before they expire: to keep them \
+                 longer, raise history_bytes_max"
             );
         }
         for (subscription, cause) in &stats.deaths {
