@@ -62,6 +62,8 @@ pub enum FeatureTimer {
     /// The hub's next `Report` record is due. It logs facts that only this gateway has seen, such as the
     /// requests that a pong has confirmed.
     Report,
+    /// The cache of rewound messages is due for a cleanup.
+    RewindCache,
     /// One of a session's streams may have reached its idle timeout, or a WebSocket ping is due after the
     /// client was sent the end of a stream. The pong proves that the end has arrived.
     Streams(SessionKey),

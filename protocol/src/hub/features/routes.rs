@@ -231,8 +231,10 @@ impl Features {
             FeatureTimer::Pull(id) => self.subscriptions.pulls.end_wait(ctx, id),
             FeatureTimer::Replays(key) => invocations::on_timer(ctx, key),
             FeatureTimer::Report => reports::on_timer(ctx),
+            FeatureTimer::RewindCache => self.history.on_cache_timer(ctx),
             FeatureTimer::Streams(key) => self.streams.on_timer(ctx, key),
             FeatureTimer::Subscription(id) => self.subscriptions.on_leader_timer(id),
+            FeatureTimer::Tombstones => self.tombstones.on_timer(ctx),
         }
     }
 

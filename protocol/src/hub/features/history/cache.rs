@@ -9,10 +9,12 @@ use crate::log::MessageRef;
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::Message;
 
-/// A cleanup removes the cache entries of freed messages. It runs once the cache has at least this many
-/// entries, and at least twice as many as the last cleanup left. Until then, the entry of a freed message
-/// still takes about 400 bytes, because its weak reference keeps the allocation alive.
-const CLEANUP_ENTRIES_MIN: usize = 4_096;
+/// A rewind cleans up the cache if it has at least this many entries, and at least twice as many as the last cleanup
+/// left.
+const CLEANUP_ENTRIES_MIN: usize = 256;
+/// The time between two cleanups of a cache that has entries, in milliseconds. So a hub in which nobody rewinds any
+/// more ends up with an empty cache.
+pub const CLEANUP_INTERVAL_MS: u64 = 10_000;
 
 /// The messages that a hub has recently rewound.
 #[derive(Debug, Default)]
@@ -23,6 +25,19 @@ pub struct RewindCache {
 }
 
 impl RewindCache {
+    /// Returns the number of entries, including those of freed messages.
+    pub fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    /// Removes the entries of freed messages. Such an entry still takes about 400 bytes that no pool counts, because its
+    /// weak reference keeps the allocation alive.
+    pub fn clean_up(&mut self) {
+        self.messages
+            .retain(|_, message| message.strong_count() > 0);
+        self.remaining = self.messages.len();
+    }
+
     /// Returns a run of messages from a history buffer as the one message that outboxes hold. Reuses the cached
     /// copy if it is still alive. Otherwise creates a copy, charges it to `budget` and caches it.
     pub fn share(
@@ -31,9 +46,7 @@ impl RewindCache {
         budget: &Arc<MemoryBudget>,
     ) -> Option<Arc<SharedMessage>> {
         if self.messages.len() >= CLEANUP_ENTRIES_MIN.max(2 * self.remaining) {
-            self.messages
-                .retain(|_, message| message.strong_count() > 0);
-            self.remaining = self.messages.len();
+            self.clean_up();
         }
         let entry = self.messages.entry(run.message_ref()).or_default();
         if let Some(message) = entry.upgrade() {

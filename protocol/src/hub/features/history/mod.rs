@@ -40,7 +40,7 @@ use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::log::{Body, Receipt, SessionRecord, Time};
 use crate::session::{Charge, MemoryBudget, Throttle};
 use crate::wire::RewindOutcome;
-use cache::RewindCache;
+use cache::{CLEANUP_INTERVAL_MS, RewindCache};
 
 /// The time from a message's expiry until the leader appends a `Report` record to get the message pruned, in
 /// milliseconds. Messages are pruned by the fold's time, which advances only with records, so an idle hub
@@ -62,6 +62,8 @@ pub struct HistoryUpkeep {
     reported_evictions: u64,
     /// The deadline of the timer that checks for overdue pruning, if the timer is set.
     timer: Option<Time>,
+    /// The deadline of the timer that cleans up `cache`, if the timer is set.
+    cache_timer: Option<Time>,
 }
 
 impl Feature for HistoryUpkeep {
@@ -71,6 +73,7 @@ impl Feature for HistoryUpkeep {
             cache: RewindCache::default(),
             reported_evictions: 0,
             timer: None,
+            cache_timer: None,
         }
     }
 
@@ -113,7 +116,7 @@ impl Feature for HistoryUpkeep {
         }
     }
 
-    /// Updates the memory charge, the timer and the statistics, which leave out the pruning of a replay.
+    /// Updates the memory charge, the timers and the statistics, which leave out the pruning of a replay.
     #[inline]
     fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
         let history = &ctx.state.history;
@@ -126,10 +129,28 @@ impl Feature for HistoryUpkeep {
         }
         self.reported_evictions = history.evicted_count;
         self.set_timer(ctx);
+        self.set_cache_timer(ctx);
     }
 }
 
 impl HistoryUpkeep {
+    /// Cleans up the cache of rewound messages, and sets its timer again.
+    pub fn on_cache_timer(&mut self, ctx: &mut LiveContext) {
+        self.cache_timer = None;
+        self.cache.clean_up();
+        self.set_cache_timer(ctx);
+    }
+
+    fn set_cache_timer(&mut self, ctx: &mut LiveContext) {
+        if self.cache.len() > 0 {
+            ctx.timers.set_earlier(
+                &mut self.cache_timer,
+                ctx.now.plus_ms(CLEANUP_INTERVAL_MS),
+                Timer::Feature(FeatureTimer::RewindCache),
+            );
+        }
+    }
+
     /// Proposes a `Report` record, even an empty one, if this gateway leads the hub, a message may be overdue
     /// for pruning, and no report is in flight. Then sets the timer again.
     pub fn on_timer(&mut self, ctx: &mut LiveContext) {

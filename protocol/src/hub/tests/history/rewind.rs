@@ -802,3 +802,27 @@ fn adding_many_sessions_with_a_rewind_takes_several_batches() {
     world.handle(Input::Continue);
     assert_eq!(served(&world), 20);
 }
+
+#[test]
+fn the_cache_of_rewound_messages_shrinks_while_rooms_are_read_and_abandoned() {
+    let mut world = hub(keep(10));
+    let cached = |world: &World| world.hub.features.history.cache.len();
+    let reader = world.open("reader");
+    world.say("g-open", "a b");
+    world.round_trip(&reader, rewind(1, "g-open", 10));
+    for number in 0..100 {
+        let name = format!("g{number}");
+        world.say(&name, "0 1 2 3 4 5 6 7 8 9");
+        let visitor = world.open(&format!("visitor{number}"));
+        world.round_trip(&visitor, rewind(1, &name, 10));
+        world.close_normally(&visitor);
+        assert!(cached(&world) <= 256);
+    }
+
+    // The hub is idle now. Only the reader's outbox still has rewound messages.
+    world.wait_ms(10_000);
+    assert_eq!(cached(&world), 2);
+    world.close_normally(&reader);
+    world.wait_ms(10_000);
+    assert_eq!(cached(&world), 0);
+}
