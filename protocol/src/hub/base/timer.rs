@@ -70,6 +70,8 @@ pub enum FeatureTimer {
     /// A lease, a backoff or a message's retention may have ended in the subscription that was created at
     /// this offset.
     Subscription(Offset),
+    /// A tombstone may have expired without a record that drops it.
+    Tombstones,
 }
 
 /// The delay before a failed append is retried, in milliseconds.

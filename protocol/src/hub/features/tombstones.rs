@@ -13,11 +13,15 @@
 //! A client takes a missing tombstone for an unknown outcome, so dropping one is always safe. A client has a tombstone
 //! dropped before it sends the unexecuted requests again, by closing the ended session once more. An older copy of its store
 //! would otherwise be told to send them too.
+//!
+//! The first record after a tombstone's expiry drops it, so that it makes room for new ones. In an idle hub, the leader
+//! appends an empty record for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::hooks::Feature;
+use super::hooks::{AppliedBatch, Feature};
+use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::state::context::{ApplyContext, Change, EndCause, EndedSession, LiveContext};
 use crate::hub::state::table::INDEXING_STEPS;
 use crate::log::{
@@ -32,6 +36,8 @@ use crate::wire::{AckId, ConnectionId, SequenceId, Tombstone, allocation_bytes};
 pub const TOMBSTONES_PER_CHUNK_MAX: usize = 100;
 /// The time for which a tombstone is kept, in seconds.
 pub const TOMBSTONE_SECONDS: u64 = 7 * 24 * 60 * 60;
+/// The minimum time between two records that an idle hub appends to drop expired tombstones, in milliseconds.
+const EXPIRY_INTERVAL_MS: u64 = 60_000;
 
 /// The answer to a client whose resume has been refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,8 +53,12 @@ pub enum TombstoneLookup {
 /// The tombstones of a hub.
 #[derive(Debug)]
 pub struct Tombstones {
-    /// Each chunk's tombstones, oldest first. An expired one stays until its chunk gets another.
+    /// Each chunk's tombstones, oldest first.
     by_chunk: BTreeMap<u16, Vec<TombstoneCheckpoint>>,
+    /// The chunks in `by_chunk`, ordered by the expiry of their oldest tombstone.
+    expiry_queue: BTreeSet<(Time, u16)>,
+    /// The deadline of the timer that checks for expired tombstones, if the timer is set.
+    timer: Option<Time>,
     len: usize,
     charge: Charge,
     /// The handoffs that this boot owes. Each waits until the appends with a counter below its key are resolved.
@@ -67,6 +77,8 @@ impl Feature for Tombstones {
         let account = budget.account(Principal::TOMBSTONES);
         Self {
             by_chunk: BTreeMap::new(),
+            expiry_queue: BTreeSet::new(),
+            timer: None,
             len: 0,
             charge: budget.hub_state().charge(account, 0),
             owed_handoffs: BTreeMap::new(),
@@ -94,6 +106,7 @@ impl Feature for Tombstones {
 
     #[inline]
     fn finish_record(&mut self, ctx: &mut ApplyContext) {
+        self.drop_expired(ctx.time);
         if ctx.session.is_some() {
             return;
         }
@@ -132,6 +145,11 @@ impl Feature for Tombstones {
         {
             self.queue_handoff(ended);
         }
+    }
+
+    #[inline]
+    fn after_batch(&mut self, ctx: &mut LiveContext, _: AppliedBatch) {
+        self.set_timer(ctx);
     }
 
     #[inline]
@@ -176,6 +194,37 @@ impl Tombstones {
         TombstoneLookup::Found(tombstone.executed.to_wire())
     }
 
+    /// Proposes an empty record if this gateway leads the hub and a tombstone has expired. Then sets the timer again.
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+        self.timer = None;
+        let first = self.expiry_queue.first();
+        if ctx.role.leads(ctx.state) && first.is_some_and(|(expiry, _)| *expiry <= ctx.now) {
+            super::reports::propose_unless_in_flight(ctx);
+        }
+        self.set_timer(ctx);
+    }
+
+    fn set_timer(&mut self, ctx: &mut LiveContext) {
+        if let Some(&(expiry, _)) = self.expiry_queue.first() {
+            let deadline = expiry.max(ctx.now.plus_ms(EXPIRY_INTERVAL_MS));
+            let timer = Timer::Feature(FeatureTimer::Tombstones);
+            ctx.timers.set_earlier(&mut self.timer, deadline, timer);
+        }
+    }
+
+    /// Drops the tombstones that have expired by the fold's `time`. A chunk whose checkpoint already includes the record
+    /// has none of those.
+    #[inline]
+    fn drop_expired(&mut self, time: Time) {
+        while let Some(&(expiry, chunk)) = self.expiry_queue.first()
+            && expiry <= time
+        {
+            self.change_chunk(chunk, |tombstones| {
+                tombstones.retain(|tombstone| !has_expired(tombstone, time));
+            });
+        }
+    }
+
     fn find(&self, id: &ConnectionId) -> Option<&TombstoneCheckpoint> {
         let tombstones = self.by_chunk.get(&chunk_of(id))?;
         tombstones
@@ -185,7 +234,6 @@ impl Tombstones {
 
     fn insert(&mut self, new: TombstoneCheckpoint) {
         self.change_chunk(chunk_of(&new.connection_id), |tombstones| {
-            tombstones.retain(|tombstone| !has_expired(tombstone, new.ended_at));
             // The order in which one record ends its sessions differs between gateways, and must not matter.
             let index = tombstones.partition_point(|other| age_order(other) < age_order(&new));
             tombstones.insert(index, new);
@@ -284,17 +332,21 @@ impl Tombstones {
         }
     }
 
-    /// Changes a chunk's tombstones, and keeps their number and their charge up to date.
+    /// Changes a chunk's tombstones, and keeps their number, their charge and `expiry_queue` up to date.
     fn change_chunk(&mut self, chunk: u16, change: impl FnOnce(&mut Vec<TombstoneCheckpoint>)) {
         let mut tombstones = self.by_chunk.remove(&chunk).unwrap_or_default();
         let other_bytes = self.charge.amount() - memory_bytes(&tombstones);
         self.len -= tombstones.len();
+        if let Some(oldest) = tombstones.first() {
+            self.expiry_queue.remove(&(expiry(oldest), chunk));
+        }
 
         change(&mut tombstones);
 
         self.len += tombstones.len();
         self.charge.set(other_bytes + memory_bytes(&tombstones));
-        if !tombstones.is_empty() {
+        if let Some(oldest) = tombstones.first() {
+            self.expiry_queue.insert((expiry(oldest), chunk));
             tombstones.shrink_to_fit();
             self.by_chunk.insert(chunk, tombstones);
         }
@@ -365,8 +417,12 @@ fn build(ctx: &ApplyContext, ended: &EndedSession) -> TombstoneCheckpoint {
     }
 }
 
+fn expiry(tombstone: &TombstoneCheckpoint) -> Time {
+    tombstone.ended_at.plus_seconds(TOMBSTONE_SECONDS)
+}
+
 fn has_expired(tombstone: &TombstoneCheckpoint, now: Time) -> bool {
-    tombstone.ended_at.plus_seconds(TOMBSTONE_SECONDS) <= now
+    expiry(tombstone) <= now
 }
 
 /// Returns the key by which a chunk's tombstones are sorted.

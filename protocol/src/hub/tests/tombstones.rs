@@ -8,7 +8,7 @@ use super::cluster::{A, B, C, Cluster};
 use super::harness::*;
 use crate::hub::*;
 use crate::log::{Audience, BootId, FailureCertainty, LogEpoch, Selection, chunk_of};
-use crate::session::{OutboxLimits, Principal};
+use crate::session::{Charge, OutboxLimits, Principal};
 use crate::wire::{Close, ConnectionId, Subprotocol, Tombstone, UserId};
 
 use TombstoneLookup::{Absent, Pending};
@@ -527,6 +527,66 @@ fn tombstones_are_charged_and_a_pool_that_they_fill_takes_no_more() {
     let _others = world.fill_hub_state(Principal::TOMBSTONES, capacity);
     world.leave_tombstone("second", "ann");
     assert_eq!(world.tombstone("second"), Absent);
+}
+
+/// Returns a hub whose own tombstones have filled the pool for hub-wide state, and the charge that keeps the pool small.
+fn hub_with_full_pool() -> (World, Charge) {
+    let mut world = World::with_config(settings(), 1 << 20);
+    let capacity = world.budget.hub_state().capacity();
+    let rest = world.fill_hub_state(Principal::TOMBSTONES, capacity - 10_000);
+    for number in 0..100 {
+        world.leave_tombstone(&format!("busy{number}"), "ann");
+    }
+    world.commit_all();
+    assert_eq!(world.tombstone("busy0"), found(1, []));
+    assert_eq!(world.tombstone("busy99"), Absent);
+    (world, rest)
+}
+
+#[test]
+fn expired_tombstones_make_room_in_an_idle_hub() {
+    let (mut world, _rest) = hub_with_full_pool();
+    world.wait_ms(4 * WEEK_MS);
+    world.commit_all();
+    assert_eq!(world.hub.tombstone_count(), 0);
+    world.leave_tombstone("next", "ann");
+    assert_eq!(world.tombstone("next"), found(1, []));
+}
+
+#[test]
+fn expired_tombstones_make_room_after_a_restart() {
+    for restart in [World::restart, World::restart_from_checkpoint] {
+        let (mut world, _rest) = hub_with_full_pool();
+        world.now = world.now.plus_ms(4 * WEEK_MS);
+        restart(&mut world);
+        assert_eq!(world.hub.tombstone_count(), 0);
+        world.leave_tombstone("next", "ann");
+        assert_eq!(world.tombstone("next"), found(1, []));
+    }
+}
+
+#[test]
+fn only_expired_tombstones_are_dropped_and_an_idle_hub_writes_one_record_a_minute_for_them() {
+    let mut world = World::new();
+    for number in 0..20 {
+        world.leave_tombstone(&format!("early{number}"), "ann");
+        world.wait_ms(1_000);
+    }
+    world.wait_ms(3_600_000);
+    world.leave_tombstone("late", "ann");
+    world.commit_all();
+    let records = world.log.len();
+
+    world.wait_ms(WEEK_MS - 3_700_000);
+    for _ in 0..300 {
+        world.wait_ms(1_000);
+        world.commit_all();
+    }
+    assert_eq!(world.log.len(), records + 2);
+    assert_eq!(world.hub.tombstone_count(), 1);
+    assert_eq!(world.tombstone("late"), found(1, []));
+    world.restart();
+    assert_eq!(world.hub.tombstone_count(), 1);
 }
 
 /// Prints the figures for `docs/operations/sizing.md`.
