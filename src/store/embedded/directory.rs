@@ -58,7 +58,7 @@ const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
 /// The data directory version that this build reads and writes. It describes the layout of the files. Records
 /// and checkpoints have separate format versions, which are meaningful only within one directory version.
-pub const DIRECTORY_VERSION: u64 = 12;
+pub const DIRECTORY_VERSION: u64 = 13;
 
 const SECRET_BYTES: usize = 32;
 const COPY_ADVICE: &str = "Copy the backup again";

@@ -33,7 +33,7 @@ use crate::store::{StoreError, StoreErrorCause};
 const MAGIC: &[u8; 4] = b"OWFR";
 /// Raise it with the directory's version, unless the files stay readable. Otherwise a repair that replaces a lost `format`
 /// file would accept old files.
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 pub const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;
 /// The size of the checksum that ends a file header and each frame.

@@ -19,7 +19,7 @@ use crate::store::StoreErrorCause;
 use crate::store::error::{Result, unknown_version};
 
 /// The version of this layout, kept in each stream's metadata.
-pub const NATS_LAYOUT_VERSION: u64 = 8;
+pub const NATS_LAYOUT_VERSION: u64 = 9;
 /// The age at which NATS deletes a heartbeat.
 const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.

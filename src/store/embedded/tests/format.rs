@@ -51,7 +51,7 @@ async fn fixture() -> Harness {
 async fn an_unknown_directory_version_is_refused() {
     let harness = fixture().await;
     let location = harness.path().join("format").display().to_string();
-    for stored_version in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 13] {
+    for stored_version in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -59,11 +59,11 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 12
+                supported_version: 13
             }
         );
         let text =
-            format!("format version {stored_version} is unknown; this build reads version 12");
+            format!("format version {stored_version} is unknown; this build reads version 13");
         assert!(error.to_string().contains(&text), "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
@@ -102,14 +102,14 @@ async fn the_directory_of_a_newer_build_stays_untouched() {
         files
     }
     let harness = fixture().await;
-    fs::write(harness.path().join("format"), "13\n13\n").unwrap();
-    fs::write(harness.path().join("format.tmp"), "14\n14\n").unwrap();
+    fs::write(harness.path().join("format"), "14\n14\n").unwrap();
+    fs::write(harness.path().join("format.tmp"), "15\n15\n").unwrap();
     let before = contents(harness.path());
     for error in [
         harness.store().err().unwrap(),
         OfflineStore::open(harness.path()).unwrap_err(),
     ] {
-        let text = "format version 13 is unknown; this build reads version 12";
+        let text = "format version 14 is unknown; this build reads version 13";
         assert!(error.to_string().contains(text), "{error}");
         assert!(error.to_string().contains("run the version"), "{error}");
     }
@@ -122,7 +122,7 @@ async fn an_unknown_file_version_is_refused() {
         let harness = fixture().await;
         let path = harness.hub_path().join(name);
         let mut bytes = fs::read(&path).unwrap();
-        bytes[4] = 8;
+        bytes[4] = 9;
         let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..32]);
         bytes[32..40].copy_from_slice(&checksum.to_le_bytes());
         overwrite(&path, &bytes);
@@ -132,8 +132,8 @@ async fn an_unknown_file_version_is_refused() {
             error.cause,
             StoreErrorCause::UnknownVersion {
                 location,
-                stored_version: 8,
-                supported_version: 7
+                stored_version: 9,
+                supported_version: 8
             }
         );
         let report = OfflineStore::open(harness.path())

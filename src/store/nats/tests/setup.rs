@@ -65,10 +65,10 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
     expect_misconfigured(good(), "OW_H_chat has max_msgs = 10: set it to -1").await;
     reconfigure(&nats, json!({ "metadata": {} }));
     expect_misconfigured(good(), "not created by Oncewire").await;
-    reconfigure(&nats, json!({ "metadata": { "format": "9" } }));
+    reconfigure(&nats, json!({ "metadata": { "format": "10" } }));
     assert!(fails_with(
         connect(good()).await.open(&hub()).await,
-        "format version 9 is unknown"
+        "format version 10 is unknown"
     ));
 
     let unsynced_nats = Nats::start_with(1, "jetstream {}").unwrap();
@@ -115,7 +115,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
     };
     for stream in STREAMS {
         let mut config = call("INFO", stream, "")["config"].take();
-        config["metadata"]["format"] = "7".into();
+        config["metadata"]["format"] = "8".into();
         call("UPDATE", stream, &config.to_string());
     }
     let snapshot = || {
@@ -127,7 +127,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
         }
         streams
     };
-    let text = "format version 7 is unknown; this build reads version 8";
+    let text = "format version 8 is unknown; this build reads version 9";
     let before = snapshot();
     let tool = NatsStore::connect_as_tool(settings(&nats)).await;
     assert!(fails_with(tool, text));
@@ -146,7 +146,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn streams_have_the_settings_of_layout_version_8() {
+async fn streams_have_the_settings_of_layout_version_9() {
     let nats = Nats::start(1).unwrap();
     let log = connect_log(settings(&nats)).await;
     log.prepare_pages().await.unwrap();
@@ -177,7 +177,7 @@ async fn streams_have_the_settings_of_layout_version_8() {
             "name": name, "subjects": [subject], "num_replicas": 1, "storage": "file", "retention": "limits",
             "max_age": max_age, "max_bytes": -1, "max_msgs": -1, "max_msgs_per_subject": max_msgs_per_subject,
             "max_msg_size": -1, "allow_direct": true, "deny_delete": true, "deny_purge": false, "sealed": false,
-            "metadata": { "format": "8", "epoch": epoch },
+            "metadata": { "format": "9", "epoch": epoch },
         });
         if is_log {
             config["republish"] = json!({ "src": subject, "dest": format!("ow.live.{epoch}") });
@@ -402,7 +402,7 @@ async fn a_wiped_restored_or_replaced_stream_fails_open_logs_and_cannot_be_opene
         expect_loss("ends at message 0, but it had message 2", recreate_stream),
         expect_loss("another epoch", |nats, _| reconfigure(
             nats,
-            json!({ "metadata": { "format": "8", "epoch": "7" } })
+            json!({ "metadata": { "format": "9", "epoch": "7" } })
         )),
     );
 }
