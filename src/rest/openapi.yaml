@@ -682,7 +682,17 @@ paths:
         "412": { $ref: "#/components/responses/TooOld" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
-    delete:
+
+  /api/hubs/{hub}/groups/{group}/:deleteHistory:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
       operationId: deleteGroupHistory
       summary: Delete a group's earlier messages
       x-right: group/write
@@ -862,7 +872,7 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
-  /api/hubs/{hub}/producers/{name}:
+  /api/hubs/{hub}/producers/{name}/:removeProducer:
     parameters:
       - $ref: "#/components/parameters/hub"
       - $ref: "#/components/parameters/producerName"
@@ -871,7 +881,7 @@ paths:
       - $ref: "#/components/parameters/repeatabilityId"
       - $ref: "#/components/parameters/firstSent"
       - $ref: "#/components/parameters/repeatabilityClient"
-    delete:
+    post:
       operationId: removeProducer
       summary: Remove a producer, which also fences it
       x-right: producer/write
@@ -966,7 +976,17 @@ paths:
         "412": { $ref: "#/components/responses/TooOld" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
-    delete:
+
+  /api/hubs/{hub}/subscriptions/{subscription}/:deleteSubscription:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/subscriptionInPath"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
       operationId: deleteSubscription
       summary: Delete a subscription with its backlog and its leases
       x-right: subscription/write

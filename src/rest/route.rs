@@ -80,14 +80,6 @@ impl OperationKind {
             Self::Send | Self::Transaction | Self::AppendToStream | Self::Settle
         )
     }
-
-    /// Returns true if the operation deletes data, and has no verb in its path.
-    fn deletes_without_verb(self) -> bool {
-        matches!(
-            self,
-            Self::DeleteHistory | Self::DeleteSubscription | Self::RemoveProducer
-        )
-    }
 }
 
 /// One REST operation: a row of `OPERATIONS`.
@@ -149,8 +141,8 @@ macro_rules! operations {
 /// All operations under `/api/hubs/{hub}/`. The columns are the fields of [`Operation`], in order.
 ///
 /// An HTTP library or a proxy may resolve an id of `.` or `..`, and so shorten a path. The result must not be another
-/// operation that deletes data. So give such an operation a verb, like `:empty`, and never end a `POST` with a placeholder.
-/// Those without a verb refuse the few paths that another operation can be shortened to.
+/// operation that deletes data. So give such an operation a verb of its own, like `:empty`, and never end a `POST` with a
+/// placeholder.
 const OPERATIONS: &[Operation] = &operations! {
     POST   ":send"                                             Send                 HubSend             ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
     POST   "groups/{group}/:send"                              Send                 GroupSend           ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
@@ -177,21 +169,21 @@ const OPERATIONS: &[Operation] = &operations! {
     GET    "groups/{group}/connections"                        ListConnections      GroupRead           OK         ["maxpagesize", "top", "continuationToken"];
     GET    "groups/{group}/presence"                           ListPresence         GroupRead           OK         ["maxpagesize", "top", "continuationToken"];
     GET    "groups/{group}/messages"                           ReadHistory          GroupHistory        OK         ["from", "since", "last", "before", "maxpagesize", "top", "continuationToken"];
-    DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite          NO_CONTENT [];
+    POST   "groups/{group}/:deleteHistory"                     DeleteHistory        GroupWrite          NO_CONTENT [];
     POST   ":generateToken"                                    GenerateToken        GenerateToken       OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
     POST   "users/{user}/:revokeTokens"                        RevokeTokens         UserRevokeTokens    NO_CONTENT ["issuedBefore"];
     POST   ":transaction"                                      Transaction          SendOrSettle        ACCEPTED   [];
     POST   "groups/{group}/streams/{streamId}/:append"         AppendToStream       GroupSend           OK         [];
     POST   "groups/{group}/streams/{streamId}/:cancel"         CancelStream         GroupSend           NO_CONTENT ["pendingSeconds"];
     POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite       OK         [];
-    DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
+    POST   "producers/{name}/:removeProducer"                  RemoveProducer       ProducerWrite       NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];
     POST   ":empty"                                            EmptyHub             HubDelete           NO_CONTENT [];
     PUT    "subscriptions/{subscription}"                      PutSubscription      SubscriptionWrite   OK         [];
     PATCH  "subscriptions/{subscription}"                      PatchSubscription    SubscriptionWrite   OK         [];
     GET    "subscriptions/{subscription}"                      GetSubscription      SubscriptionRead    OK         [];
     GET    "subscriptions"                                     ListSubscriptions    SubscriptionRead    OK         [];
-    DELETE "subscriptions/{subscription}"                      DeleteSubscription   SubscriptionWrite   NO_CONTENT [];
+    POST   "subscriptions/{subscription}/:deleteSubscription"  DeleteSubscription   SubscriptionWrite   NO_CONTENT [];
     POST   "subscriptions/{subscription}/:pull"                Pull                 SubscriptionConsume OK         ["max", "waitSeconds", "worker"];
     POST   "subscriptions/{subscription}/:settle"              Settle               SubscriptionConsume NO_CONTENT [];
     GET    "subscriptions/{subscription}/messages"             ListMessages         SubscriptionPeek    OK         ["state", "maxpagesize", "continuationToken"];
@@ -234,7 +226,7 @@ pub(super) struct Call {
 }
 
 /// Finds the operation for a method and a raw path. Fails with 404 if no operation has this path, and with
-/// 405 if only operations with other methods do. Fails with 400 if it deletes data, and may be another one's shortened path.
+/// 405 if only operations with other methods do.
 pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>, RestError> {
     let mut segments: Vec<&str> = path.split('/').skip(1).collect();
     // A trailing slash is ignored.
@@ -253,9 +245,6 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
             continue;
         }
         if operation.method == *method {
-            if operation.kind.deletes_without_verb() {
-                check_not_shortened(operation, hub, operation_path)?;
-            }
             return Ok(RouteMatch {
                 operation,
                 hub,
@@ -274,41 +263,6 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
         return Err(RestError::no_such_operation());
     }
     Err(RestError::method_not_allowed(&allowed.join(", ")))
-}
-
-/// Fails if another operation has this path once some of its ids are dropped. For example, removing the connection
-/// `messages` from the group `.` gives the path that deletes the history of the group `connections`.
-fn check_not_shortened(matched: &Operation, hub: &str, path: &[&str]) -> Result<(), RestError> {
-    let path = [&[hub], path].concat();
-    for other in OPERATIONS {
-        if other.method != matched.method || other.kind == matched.kind {
-            continue;
-        }
-        let mut pattern = vec!["{hub}"];
-        pattern.extend(other.pattern.split('/'));
-        if can_shorten_to(&pattern, &path) {
-            let message = "This path may be that of another operation with an id of `.`, so nothing was deleted. \
-                If you mean it, percent-encode a letter of the name, as in `%63onnections`.";
-            return Err(RestError::bad_request("Request", message));
-        }
-    }
-    Ok(())
-}
-
-/// Returns true if `pattern` gives `path` when each placeholder is filled or dropped. Literals must match exactly, because
-/// a caller's code writes them as they are.
-fn can_shorten_to(pattern: &[&str], path: &[&str]) -> bool {
-    let [expected, pattern_rest @ ..] = pattern else {
-        return path.is_empty();
-    };
-    let is_placeholder = expected.starts_with('{');
-    if is_placeholder && can_shorten_to(pattern_rest, path) {
-        return true;
-    }
-    let [segment, path_rest @ ..] = path else {
-        return false;
-    };
-    (is_placeholder || segment == expected) && can_shorten_to(pattern_rest, path_rest)
 }
 
 /// Returns true if the segments in `path` match `pattern`, in which a placeholder matches any segment.

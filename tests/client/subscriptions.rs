@@ -267,7 +267,8 @@ async fn a_worker_subscribes_again_after_a_resume_and_in_a_new_session(hub: &mut
     events
         .wait_for(|event| matches!(event, Event::Disconnected { .. }))
         .await;
-    hub.rest("DELETE", "subscriptions/jobs", "").await;
+    hub.rest("POST", "subscriptions/jobs/:deleteSubscription", "")
+        .await;
     hub.cut().await;
     assert_eq!(
         with_timeout(jobs.next()).await.unwrap_err().name(),
@@ -283,7 +284,8 @@ async fn a_worker_is_told_that_its_subscription_was_deleted(hub: &mut Hub) {
     hub.publish("in", ["old"]).await;
     let old = with_timeout(jobs.next()).await.unwrap();
 
-    hub.rest("DELETE", "subscriptions/jobs", "").await;
+    hub.rest("POST", "subscriptions/jobs/:deleteSubscription", "")
+        .await;
     create(hub, json!({})).await;
     hub.publish("in", ["new"]).await;
     for _ in 0..2 {
@@ -389,7 +391,8 @@ async fn a_job_that_kills_a_worker_with_a_store_takes_no_other_with_it(hub: &mut
         if status_once(hub, |status| status["workers"] == 0).await["redelivered"] == 0 {
             break;
         }
-        hub.rest("DELETE", "subscriptions/jobs", "").await;
+        hub.rest("POST", "subscriptions/jobs/:deleteSubscription", "")
+            .await;
     }
 
     // Only the first leases are short, so that a slow machine costs no job its last attempt.

@@ -115,7 +115,7 @@ async fn a_deleted_subscription_leaves_the_copy_even_if_a_crash_came_between_the
         || String::from_utf8_lossy(&fs::read(&path).unwrap_or_default()).contains("jobs");
     wait_until(async || is_listed()).await;
     let old_copy = fs::read(&path).unwrap();
-    call(address, "DELETE", "subscriptions/work").await;
+    call(address, "POST", "subscriptions/work/:deleteSubscription").await;
     wait_until(async || !is_listed()).await;
     site.kill().await.unwrap();
     fs::write(&path, old_copy).unwrap();

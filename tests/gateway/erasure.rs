@@ -340,13 +340,15 @@ async fn every_kind_of_content_is_erased(store: Store) {
         assert!(has_marker(&stored, "GONE", kind), "{kind}");
     }
 
-    site.call("DELETE", "groups/room.deleted/messages").await;
+    site.call("POST", "groups/room.deleted/:deleteHistory")
+        .await;
     site.settle("completed", "complete", "GONE-result").await;
     let purges = ["purged/:purge?state=waiting", "dead/:purge?state=dead"];
     for purge in purges {
         site.call("POST", &format!("subscriptions/{purge}")).await;
     }
-    site.call("DELETE", "subscriptions/dropped").await;
+    site.call("POST", "subscriptions/dropped/:deleteSubscription")
+        .await;
     let id = socket.identity().connection_id;
     site.call("DELETE", &format!("connections/{id}")).await;
     site.wait_for_erasure(HUB).await;
@@ -549,8 +551,10 @@ async fn erased_content_leaves_the_files_of_nats_servers_that_are_rebuilt_in_tur
     site.send("room.deleted", "GONE-checkpoint").await;
     site.send("nobody", "GONE-log").await;
     site.wait_for_erasure(HUB).await;
-    site.call("DELETE", "subscriptions/dropped").await;
-    site.call("DELETE", "groups/room.deleted/messages").await;
+    site.call("POST", "subscriptions/dropped/:deleteSubscription")
+        .await;
+    site.call("POST", "groups/room.deleted/:deleteHistory")
+        .await;
     site.wait_until_erased("GONE").await;
     site.gateways.clear();
 

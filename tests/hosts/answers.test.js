@@ -242,7 +242,7 @@ async function retryUnseen(room, dice, reached) {
     if (isDeleted && count === parts) reached.hiddenRetries++;
   }
   if (dice.pick([true, false])) await act(room, dice);
-  if (isDeleted) await rest("DELETE", `groups/${room.group}/messages`);
+  if (isDeleted) await rest("POST", `groups/${room.group}/:deleteHistory`);
 }
 
 async function run(t, seed, reached) {

@@ -273,7 +273,8 @@ impl Story {
             application.send("groups/diary.kept", text).await;
         }
         application.send("groups/diary.deleted", "deleted").await;
-        self.call("DELETE", "groups/diary.deleted/messages").await;
+        self.call("POST", "groups/diary.deleted/:deleteHistory")
+            .await;
         let path = "groups/diary.brief/:send?messageTtlSeconds=300";
         application.call("POST", path, json!("brief")).await;
 
@@ -604,7 +605,7 @@ impl Story {
         let application = &self.application;
         for _ in 0..2 {
             application.send("groups/hidden", "deleted").await;
-            self.call("DELETE", "groups/hidden/messages").await;
+            self.call("POST", "groups/hidden/:deleteHistory").await;
         }
         let once = json!({"group": "hidden", "data": "once", "metadata": {"oncewire-message-id": "message-2"}});
         for text in ["first", "second"] {

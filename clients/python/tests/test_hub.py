@@ -216,7 +216,7 @@ def test_history_scrolls_back_across_the_gateways_pages(hub):
 
 
 def test_subscriptions_are_managed_although_responses_are_lost(connect, proxy):
-    proxy.lose_every_other_response("PUT", "PATCH", "DELETE", "GET")
+    proxy.lose_every_other_response("PUT", "PATCH", ":deleteSubscription", "GET")
     hub = connect(proxy.connection_string)
     created = hub.put_subscription(
         "jobs", ["jobs.*"], start="new", ack_wait_seconds=7, backoff_seconds=(1, 2)

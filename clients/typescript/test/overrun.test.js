@@ -98,7 +98,7 @@ test("code that outlives its lease", { concurrency: true }, async (t) => {
     await until("all jobs", async () => (await status(name)).completed === 3);
     await Promise.all([
       assert.rejects(within("the failure", working), { code: "NotFound" }),
-      rest("DELETE", name),
+      rest("POST", `${name}/:deleteSubscription`),
     ]);
   });
 

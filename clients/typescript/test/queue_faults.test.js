@@ -109,7 +109,7 @@ test("each group's publishes keep their order, and its newest value arrives", as
         if (pick(true, true, false)) await until("an empty queue", isIdle);
       }
 
-      await rest("DELETE", queue);
+      await rest("POST", `${queue}/:deleteSubscription`);
       await within(
         "the outcomes",
         Promise.all(calls.map(({ settled }) => settled)),

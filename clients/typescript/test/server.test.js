@@ -428,7 +428,7 @@ test("history scrolls back across the gateway's pages", async (t) => {
 
 test("subscriptions are managed although responses are lost", async (t) => {
   const { gateway, proxy, behindProxy } = await setUp(t);
-  proxy.loseEveryOther("PUT", "PATCH", "DELETE", "GET");
+  proxy.loseEveryOther("PUT", "PATCH", ":deleteSubscription", "GET");
   const hub = behindProxy();
   const settings = {
     start: "new",

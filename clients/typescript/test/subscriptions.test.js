@@ -127,7 +127,7 @@ onEachDeployment("subscriptions", async (t, deployment) => {
         await publishAll(producer, name, [1, 2]);
         const jobs = jobsOf(client, name, { credit: 2 });
         const held = await next(jobs);
-        await rest("DELETE", name);
+        await rest("POST", `${name}/:deleteSubscription`);
         await rest("PUT", name, { groups: [name] });
         await publishAll(producer, name, [3]);
         await until("the cancellation", () => held.signal.aborted);
@@ -238,7 +238,7 @@ onEachDeployment("subscriptions", async (t, deployment) => {
       const jobs = jobsOf(client, name);
       const held = await next(jobs);
       const plug = await unplug(route, client);
-      await rest("DELETE", name);
+      await rest("POST", `${name}/:deleteSubscription`);
       await plug();
       await assert.rejects(next(jobs), {
         name: "RefusedError",
@@ -313,7 +313,7 @@ onEachDeployment("subscriptions", async (t, deployment) => {
       const plug = await unplug(route, client);
       await route.proxy.resume(DOWN);
       // The delivery's id is known only once it arrives, so all leases are ended by creating the subscription anew.
-      await rest("DELETE", name);
+      await rest("POST", `${name}/:deleteSubscription`);
       await rest("PUT", name, { groups: [name], ackWaitSeconds: 3_600 });
       await publishAll(producer, name, [2]);
       await plug();

@@ -130,7 +130,7 @@ test("presence has each member's state, and another user starts with nothing of 
   await scene.publish(1);
   await page.expect(shown, [1]);
 
-  await scene.rest("DELETE", `groups/${ROOM}/messages`);
+  await scene.rest("POST", `groups/${ROOM}/:deleteHistory`);
   await page.show("bob", calls("Bob"));
   await watcher.expect(members, ["bob Bob"]);
   await page.expect(
@@ -188,7 +188,7 @@ test("loading ends if the session is lost during the rewind, and the next rewind
   await page.again();
   await page.show("ada", { room: ["messages", ROOM] });
   await until("the rewind", () => dropped === 3);
-  await scene.rest("DELETE", `groups/${ROOM}/messages`);
+  await scene.rest("POST", `groups/${ROOM}/:deleteHistory`);
   await serviceOf(scene.gateway).closeAllConnections();
   await page.expect(() => results.room.isLoading, false);
 });

@@ -189,7 +189,7 @@ test("a gap that hides a retry does not make one answer of two attempts", async 
     await first.lose();
     second = await scene.job();
     await second.write(["No, you must", " never ever"]);
-    await scene.rest("DELETE", `groups/${ROOM}/messages`);
+    await scene.rest("POST", `groups/${ROOM}/:deleteHistory`);
   });
   await page.expect(() => results.chat.gaps, 1);
   await second.write([" mix them."], { end: true });

@@ -335,7 +335,11 @@ async fn delete_and_create_again(deployment: &mut Deployment) {
     worker.expect(subscribe(1, 5), "ok").await;
 
     deployment
-        .rest("DELETE", "subscriptions/jobs", |request| request)
+        .rest(
+            "POST",
+            "subscriptions/jobs/:deleteSubscription",
+            |request| request,
+        )
         .await;
     create(deployment, json!({})).await;
     expect_unsubscribed(&mut worker, "NotFound").await;

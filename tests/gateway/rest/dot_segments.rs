@@ -8,7 +8,8 @@ use crate::gateway::diagnostics::LoggedGateway;
 
 /// The ids that are tried in each placeholder, in all combinations.
 const IDS: [&str; 5] = ["a", ".", "..", "", ":empty"];
-/// The further ids that are tried in a `DELETE`. Once a path is shorter, they can take the place of its fixed words.
+/// The further ids that are tried in a `DELETE` or a `POST`. Once a path is shorter, they can take the place of its
+/// fixed words.
 const WORDS: [&str; 4] = ["groups", "messages", "producers", "subscriptions"];
 
 /// The operations that a shortened path may reach, by their names in the metrics: Azure's, and those that only read.
@@ -86,7 +87,7 @@ async fn no_id_shortens_a_path_to_an_operation_that_deletes_data() {
     let mut requests = BTreeSet::new();
     for (method, template) in operations {
         let mut ids = IDS.to_vec();
-        if method == "DELETE" {
+        if matches!(method, "DELETE" | "POST") {
             ids.extend(WORDS);
         }
         for path in shortened_paths(&template, &ids) {
@@ -112,11 +113,22 @@ async fn no_id_shortens_a_path_to_an_operation_that_deletes_data() {
 }
 
 #[tokio::test]
-async fn a_name_that_a_shortened_path_can_have_is_deleted_if_it_is_encoded() {
+async fn our_own_deletions_need_their_verb() {
     let gateway = Gateway::start().await;
-    expect(&gateway, "DELETE", "groups/connections/messages", 400).await;
-    for group in ["%63onnections", "Connections", "groups", "messages"] {
-        expect(&gateway, "DELETE", &format!("groups/{group}/messages"), 204).await;
+    for (path, status) in [
+        // This is also what is left of removing the connection `messages` from the group `.`.
+        ("groups/connections/messages", 405),
+        ("groups/g/messages", 405),
+        ("subscriptions/jobs", 405),
+        ("producers/billing", 404),
+    ] {
+        expect(&gateway, "DELETE", path, status).await;
     }
-    expect(&gateway, "DELETE", "subscriptions/connections", 204).await;
+    for path in [
+        "groups/connections/:deleteHistory",
+        "subscriptions/connections/:deleteSubscription",
+        "producers/connections/:removeProducer",
+    ] {
+        expect(&gateway, "POST", path, 204).await;
+    }
 }

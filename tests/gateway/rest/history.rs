@@ -20,6 +20,7 @@ use super::*;
 use crate::gateway::diagnostics::LoggedGateway;
 
 const MESSAGES: &str = "groups/g/messages";
+const DELETE_HISTORY: &str = "groups/g/:deleteHistory";
 const COMPACTED: &str = "410 Error.History.Compacted";
 const RETENTION: &str = "log_retention_seconds = 3600\n";
 const BUFFER: &str = "[[hubs.chat.history]]\ngroups = 'g'\nmessages_max = 3\n";
@@ -164,7 +165,7 @@ async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store)
         ["10"]
     );
 
-    let delete = request_at(site.address(), "DELETE", MESSAGES)
+    let delete = request_at(site.address(), "POST", DELETE_HISTORY)
         .send_until_served()
         .await;
     assert_eq!(delete.status, 204);
@@ -530,12 +531,13 @@ async fn bad_parameters_get_400_and_a_group_that_keeps_nothing_404() {
     );
     let beyond = format!("last=1&before={position}000");
     site.expect_compacted(&beyond).await;
-    let elsewhere = |method| signed_at(site.address(), method, "/api/hubs/other/groups/g/messages");
+    let elsewhere =
+        |method, path| signed_at(site.address(), method, &format!("/api/hubs/other/{path}"));
     assert_eq!(
-        outcome(&elsewhere("GET")).await,
+        outcome(&elsewhere("GET", MESSAGES)).await,
         "404 Error.History.NotKept"
     );
-    assert_eq!(outcome(&elsewhere("DELETE")).await, "204");
+    assert_eq!(outcome(&elsewhere("POST", DELETE_HISTORY)).await, "204");
     assert!(site.list("since=9999-01-01T00:00:00Z").await.is_empty());
 }
 
@@ -544,9 +546,8 @@ async fn reads_are_counted_and_deletions_are_logged() {
     let gateway = LoggedGateway::start(RETENTION).await;
     let address = gateway.address();
     text_request(address, "groups/g/:send", "x").send().await;
-    for method in ["GET", "DELETE"] {
-        request_at(address, method, MESSAGES).send().await;
-    }
+    request_at(address, "GET", MESSAGES).send().await;
+    request_at(address, "POST", DELETE_HISTORY).send().await;
     for line in [
         r#"rest_requests_total{operation="read_history",status="200"} 1"#,
         r#"rest_requests_total{operation="delete_history",status="204"} 1"#,
@@ -564,4 +565,41 @@ async fn reads_are_counted_and_deletions_are_logged() {
         Vec::from_iter(lines.map(|line| line["action"].clone())),
         ["delete_history"]
     );
+}
+
+#[tokio::test]
+async fn a_group_whose_name_looks_like_part_of_a_path_has_only_its_own_history_deleted() {
+    let gateway = LoggedGateway::start("[[hubs.chat.history]]\ngroups = '**'\n").await;
+    let address = gateway.address();
+    let groups = [
+        "connections",
+        "Connections",
+        "groups",
+        "messages",
+        "streams",
+        ":deleteHistory",
+        ":send",
+        ":empty",
+        "%2E",
+        "%2E%2E",
+        "...",
+        "a%2F:deleteHistory",
+    ];
+    let kept_count = async |group: &str| {
+        let path = format!("groups/{group}/messages");
+        let response = request_at(address, "GET", &path).send().await;
+        assert_eq!(response.status, 200, "{group}");
+        words(&response.json()).len()
+    };
+    for group in groups {
+        let send = text_request(address, &format!("groups/{group}/:send"), "x");
+        assert_eq!(outcome(&send).await, "202", "{group}");
+    }
+    for group in groups {
+        assert_eq!(kept_count(group).await, 1, "{group}");
+        let delete = request_at(address, "POST", &format!("groups/{group}/:deleteHistory"));
+        assert_eq!(outcome(&delete).await, "204", "{group}");
+        assert_eq!(kept_count(group).await, 0, "{group}");
+    }
+    gateway.stop().await;
 }

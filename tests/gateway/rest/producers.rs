@@ -71,7 +71,7 @@ async fn a_replaced_or_removed_producer_publishes_nothing_over_rest() {
     }
     for _ in 0..2 {
         assert_eq!(
-            outcome(&request_at(address, "DELETE", "producers/p")).await,
+            outcome(&request_at(address, "POST", "producers/p/:removeProducer")).await,
             "204"
         );
     }
@@ -189,10 +189,14 @@ async fn malformed_epochs_get_400_and_those_that_were_never_given_are_fenced() {
             "{name}"
         );
         assert_eq!(
-            request_at(address, "DELETE", &format!("producers/{name}"))
-                .send()
-                .await
-                .status,
+            request_at(
+                address,
+                "POST",
+                &format!("producers/{name}/:removeProducer")
+            )
+            .send()
+            .await
+            .status,
             400
         );
     }
@@ -288,7 +292,12 @@ async fn a_hub_has_at_most_10_000_producers() {
     assert_eq!(outcome(&one_more).await, "409 Error.Producer.Conflict");
     fence(address, "first").await;
     assert_eq!(
-        outcome(&request_at(address, "DELETE", "producers/last")).await,
+        outcome(&request_at(
+            address,
+            "POST",
+            "producers/last/:removeProducer"
+        ))
+        .await,
         "204"
     );
     assert_eq!(outcome(&one_more).await, "200");
@@ -303,7 +312,9 @@ async fn fences_and_transactions_are_counted_and_logged() {
     transaction_request(address, &json!({"messages": messages}))
         .send()
         .await;
-    request_at(address, "DELETE", "producers/p").send().await;
+    request_at(address, "POST", "producers/p/:removeProducer")
+        .send()
+        .await;
     send_as(address, &producer, "x").send().await;
     request_at(address, "GET", "audit").send().await;
     for line in [

@@ -141,6 +141,26 @@ async fn a_retry_always_gets_the_first_response_and_changes_nothing() {
 }
 
 #[tokio::test]
+async fn a_late_retry_of_a_deletion_spares_the_subscription_that_was_created_since() {
+    let gateway = Gateway::start().await;
+    let create = rest_request(&gateway, "PUT", "subscriptions/jobs")
+        .header("content-type", "application/json")
+        .body(r#"{"groups": ["g"]}"#);
+    let delete = repeatable(
+        &gateway,
+        "POST",
+        "subscriptions/jobs/:deleteSubscription",
+        "1",
+    );
+    assert_eq!(outcome(&create).await, "201");
+    assert_eq!(delete.send().await.status, 204);
+    assert_eq!(outcome(&create).await, "201");
+    assert_eq!(delete.send().await.status, 204);
+    let show = rest_request(&gateway, "GET", "subscriptions/jobs");
+    assert_eq!(outcome(&show).await, "200");
+}
+
+#[tokio::test]
 async fn a_refusal_stays_also_when_there_is_no_reason_for_it_any_more() {
     let gateway = Gateway::start().await;
     let put = |id: &str| repeatable(&gateway, "PUT", "users/u/groups/g", id);

@@ -223,15 +223,15 @@ async fn only_our_own_operations_refuse_unknown_query_parameters() {
     let gateway = Gateway::start().await;
     for (method, path) in [
         ("GET", "groups/g/messages"),
-        ("DELETE", "groups/g/messages"),
+        ("POST", "groups/g/:deleteHistory"),
         ("POST", "groups/g/streams/s/:append"),
         ("POST", "groups/g/streams/s/:cancel"),
         ("POST", ":transaction"),
         ("POST", "producers/p/:fence"),
-        ("DELETE", "producers/p"),
+        ("POST", "producers/p/:removeProducer"),
         ("GET", "audit"),
         ("GET", "subscriptions"),
-        ("DELETE", "subscriptions/s"),
+        ("POST", "subscriptions/s/:deleteSubscription"),
         ("POST", "subscriptions/s/:pull"),
     ] {
         let request = rest_request(&gateway, method, &format!("{path}?revision=7"));
@@ -240,7 +240,7 @@ async fn only_our_own_operations_refuse_unknown_query_parameters() {
         let message = response.json()["message"].to_string();
         assert!(message.contains("`revision`"), "{path}: {message}");
     }
-    expect(&gateway, "DELETE", "groups/g/messages", 204).await;
+    expect(&gateway, "POST", "groups/g/:deleteHistory", 204).await;
     expect(&gateway, "DELETE", "users/u/groups?revision=7", 204).await;
     send_text(&gateway, "groups/g/:send?revision=7", "x").await;
 }

@@ -403,7 +403,7 @@ test("a subscription's messages are listed in part, and only a valid JSON reques
     [`${jobs}x`, { method: "PATCH", json: {} }, 404],
     // The admin key allows no other operation of the REST API.
     [`${jobs}x`, { method: "PUT", json: { groups: ["jobs"] } }, 404],
-    [jobs, { method: "DELETE", json: {} }, 404],
+    [`${jobs}/:deleteSubscription`, { method: "POST", json: {} }, 404],
     [`${jobs}/:pull`, { method: "POST", json: {} }, 404],
     [
       `${jobs}/:settle`,

@@ -105,7 +105,7 @@ impl<'a> Subscription<'a> {
             "outstandingMax": outstanding,
             "ackWaitSeconds": ACK_WAIT.as_secs(),
         });
-        call(endpoint, "PUT", &settings.to_string())?;
+        call(endpoint, "PUT", "", &settings.to_string())?;
         Ok(Self {
             endpoint,
             outstanding,
@@ -119,7 +119,7 @@ impl<'a> Subscription<'a> {
     /// # Errors
     /// Fails if the gateway refuses.
     pub fn delete(self) -> Result<()> {
-        call(self.endpoint, "DELETE", "").map(drop)
+        call(self.endpoint, "POST", "/:deleteSubscription", "").map(drop)
     }
 
     /// Completes messages until `completions` is done, and returns the time that took.
@@ -204,7 +204,7 @@ impl Queue for Subscription<'_> {
     fn drain(&mut self, count: u64) -> Result<Duration> {
         let elapsed = self.work(&mut Completions::new(count))?;
         self.completed += count;
-        let actual: Counts = serde_json::from_str(&call(self.endpoint, "GET", "")?)?;
+        let actual: Counts = serde_json::from_str(&call(self.endpoint, "GET", "", "")?)?;
         let expected = Counts {
             completed: self.completed,
             ..Counts::default()
@@ -231,8 +231,8 @@ pub fn syncs(endpoint: &Endpoint) -> Result<u64> {
     Ok(value.context("the gateway counts no syncs")?.parse()?)
 }
 
-fn call(endpoint: &Endpoint, method: &str, body: &str) -> Result<String> {
-    let path = format!("/api/hubs/{HUB}/subscriptions/{NAME}");
+fn call(endpoint: &Endpoint, method: &str, path_suffix: &str, body: &str) -> Result<String> {
+    let path = format!("/api/hubs/{HUB}/subscriptions/{NAME}{path_suffix}");
     Connection::open(endpoint)?.call(method, &path, body)
 }
 

@@ -287,7 +287,7 @@ class Operations:
 
     async def delete_subscription(self, name: str) -> None:
         """Deletes a subscription with its messages, if it exists."""
-        await self._rest.send("DELETE", _subscription_path(name))
+        await self._rest.send("POST", f"{_subscription_path(name)}/:deleteSubscription")
 
     async def replay(self, name: str, keys: Iterable[str] | None = None) -> int:
         """Queues the dead letters with these keys again, or all. Returns their number,

@@ -304,8 +304,8 @@ export class Hub {
     name: string,
     options: Api.CallOptions = {},
   ): Promise<void> {
-    const call = { method: "DELETE", path: subscriptionPath(name) };
-    await this.#json(call, options);
+    const path = `${subscriptionPath(name)}/:deleteSubscription`;
+    await this.#json({ method: "POST", path }, options);
   }
 
   /** Yields a subscription's messages in one state. It leases nothing. */

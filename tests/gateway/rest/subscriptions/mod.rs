@@ -83,8 +83,8 @@ impl Api {
     }
 
     async fn delete(&self, name: &str) {
-        let path = format!("subscriptions/{name}");
-        let response = self.call("DELETE", &path, &Value::Null).await;
+        let path = format!("subscriptions/{name}/:deleteSubscription");
+        let response = self.call("POST", &path, &Value::Null).await;
         assert_eq!(summary(&response), "204");
     }
 

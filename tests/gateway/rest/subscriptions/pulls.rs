@@ -193,7 +193,14 @@ async fn deleting_a_subscription_ends_its_pulls_and_its_leases() {
     let pull = long_pull(&api).send_partial(0).await;
     api.wait_for("jobs", json!({"workers": 1})).await;
     assert_eq!(
-        summary(&api.call("DELETE", "subscriptions/jobs", &Value::Null).await),
+        summary(
+            &api.call(
+                "POST",
+                "subscriptions/jobs/:deleteSubscription",
+                &Value::Null
+            )
+            .await
+        ),
         "204"
     );
     assert_eq!(

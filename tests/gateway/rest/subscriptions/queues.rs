@@ -164,7 +164,14 @@ async fn start_in_the_past(deployment: &mut Deployment, api: &Api) {
     api.create("later", json!({"groups": ["in"], "from": after_x}))
         .await;
     assert_eq!(
-        summary(&api.call("DELETE", "subscriptions/old", &Value::Null).await),
+        summary(
+            &api.call(
+                "POST",
+                "subscriptions/old/:deleteSubscription",
+                &Value::Null
+            )
+            .await
+        ),
         "204"
     );
 
@@ -186,7 +193,14 @@ async fn start_in_the_past(deployment: &mut Deployment, api: &Api) {
     with_timeout(async {
         while api.put("late", too_late.clone()).await.status == 201 {
             assert_eq!(
-                summary(&api.call("DELETE", "subscriptions/late", &Value::Null).await),
+                summary(
+                    &api.call(
+                        "POST",
+                        "subscriptions/late/:deleteSubscription",
+                        &Value::Null
+                    )
+                    .await
+                ),
                 "204"
             );
             wait_quiet_period().await;

@@ -47,7 +47,7 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
     };
     assert_eq!(names().await, json!(["a", "b"]));
     for _ in 0..2 {
-        expect(&gateway, "DELETE", "subscriptions/b", 204).await;
+        expect(&gateway, "POST", "subscriptions/b/:deleteSubscription", 204).await;
     }
     assert_eq!(names().await, json!(["a"]));
 }
@@ -98,7 +98,13 @@ async fn a_missing_subscription_gets_the_same_responses_with_and_without_its_hub
             messages_of(&api.call("GET", "subscriptions", &Value::Null).await).len(),
             hub_count
         );
-        expect(&gateway, "DELETE", "subscriptions/jobs", 204).await;
+        expect(
+            &gateway,
+            "POST",
+            "subscriptions/jobs/:deleteSubscription",
+            204,
+        )
+        .await;
         assert_eq!(gateway.engine().hub_counts().len(), hub_count);
         api.put("Jobs", json!({"groups": ["out"]})).await;
     }
@@ -348,7 +354,12 @@ async fn operations_are_counted_and_changes_are_logged() {
     api.patch("jobs", json!({"deliveriesMax": 3})).await;
     api.replay("jobs", Value::Null).await;
     api.purge("jobs", "dead").await;
-    api.call("DELETE", "subscriptions/jobs", &Value::Null).await;
+    api.call(
+        "POST",
+        "subscriptions/jobs/:deleteSubscription",
+        &Value::Null,
+    )
+    .await;
     for line in [
         r#"rest_requests_total{operation="put_subscription",status="201"} 1"#,
         r#"rest_requests_total{operation="settle",status="204"} 1"#,

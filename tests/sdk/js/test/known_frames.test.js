@@ -294,7 +294,7 @@ const SCENARIOS = {
     const settlement = { delivery, outcome: "deadLetter" };
     await stage.rest("POST", "subscriptions/jobs/:settle", settlement);
     await member.got("its end", ({ stream }) => stream?.endOfStream);
-    await stage.rest("DELETE", "subscriptions/jobs");
+    await stage.rest("POST", "subscriptions/jobs/:deleteSubscription");
     await stage.rewind();
   },
 

@@ -211,7 +211,7 @@ test("a transaction needs the right of each message, and fencing, revoking, empt
   ];
   for (const [needed, request, status] of [
     [["producer/write"], { path: "/producers/p/:fence" }, 200],
-    [["producer/write"], { method: "DELETE", path: "/producers/p" }, 204],
+    [["producer/write"], { path: "/producers/p/:removeProducer" }, 204],
     [["hub/read"], { method: "GET", path: "/audit" }, 200],
     [["hub/delete"], { path: "/:empty" }, 204],
     [[revoke], { path: "/users/u/:revokeTokens" }, 204],
@@ -294,7 +294,7 @@ test("reading, peeking into, changing and consuming subscriptions are four right
       },
       409,
     ],
-    [[write], { method: "DELETE", path }, 204],
+    [[write], { path: `${path}/:deleteSubscription` }, 204],
   ]) {
     const statusWith = (roles) =>
       restStatus(gateway, issuer.sign({ roles }), {
@@ -322,12 +322,13 @@ test("reading, peeking into, changing and consuming subscriptions are four right
 });
 
 test("reading history needs a right that reader lacks, and deleting it needs group/write", async () => {
-  const statuses = (method, ...rights) =>
+  const reading = { method: "GET", path: "/groups/g/messages" };
+  const deleting = { method: "POST", path: "/groups/g/:deleteHistory" };
+  const statuses = (request, ...rights) =>
     Promise.all(
       rights.map((right) =>
         restStatus(gateway, issuer.sign({ roles: [right] }), {
-          method,
-          path: "/groups/g/messages",
+          ...request,
           hub: "history",
         }),
       ),
@@ -335,7 +336,7 @@ test("reading history needs a right that reader lacks, and deleting it needs gro
   // The hub keeps no history, so an authorized read gets 404.
   assert.deepEqual(
     await statuses(
-      "GET",
+      reading,
       "reader",
       "group/read",
       "group/write",
@@ -345,7 +346,7 @@ test("reading history needs a right that reader lacks, and deleting it needs gro
     [403, 403, 403, 404, 404],
   );
   assert.deepEqual(
-    await statuses("DELETE", "reader", "group/history/action", "group/write"),
+    await statuses(deleting, "reader", "group/history/action", "group/write"),
     [403, 403, 204],
   );
   assert.ok(

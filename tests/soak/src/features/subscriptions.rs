@@ -197,8 +197,9 @@ impl Queue<'_> {
             self.count("Ordered", completed);
         }
         self.count("Replayed", dead);
-        let (status, body) = self.request("DELETE", "").send(self.run.address).await;
-        ensure!(status == 204, "DELETE got {status} {body}");
+        let delete = self.request("POST", "/:deleteSubscription");
+        let (status, body) = delete.send(self.run.address).await;
+        ensure!(status == 204, ":deleteSubscription got {status} {body}");
         Ok(())
     }
 

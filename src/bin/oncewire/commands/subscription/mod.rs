@@ -263,12 +263,11 @@ async fn show(ShowArgs { json, target }: &ShowArgs) -> Result<(), Failure> {
 
 async fn delete(target: &Target) -> Result<(), Failure> {
     let client = target.client()?;
-    // Fetch the subscription first, which fails if it does not exist. `DELETE` succeeds even then, and would
-    // hide a wrong hub or name.
+    // Fetch the subscription first, which fails if it does not exist. The deletion succeeds even then, and
+    // would hide a wrong hub or name.
     let before: SubscriptionReport = parse(&client.get(&target.path()).await?)?;
-    client
-        .call(Method::DELETE, &target.path(), &[], String::new())
-        .await?;
+    let path = ["subscriptions", target.name.as_str(), ":deleteSubscription"];
+    client.call(Method::POST, &path, &[], String::new()).await?;
     print(&format!(
         "deleted subscription {} in hub {}; unfinished messages: {}, dead letters: {}",
         target.name,
