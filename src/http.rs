@@ -354,7 +354,7 @@ fn read_ca_file(path: &Path) -> Result<Vec<u8>, ClientError> {
 }
 
 /// Returns the CAs in the PEM file `tls_ca`, or the system's CAs if `tls_ca` is `None`.
-pub(crate) fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
+fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
     let mut store = RootCertStore::empty();
     let Some(path) = tls_ca else {
         // System trust stores can contain malformed certificates. Skip those.

@@ -8,6 +8,8 @@ use memchr::memmem;
 
 /// The byte order mark in UTF-8, which some editors on Windows put at the start of a file.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// The byte order marks in UTF-16, little-endian and big-endian. Windows PowerShell writes the first.
+const UTF_16_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
 /// An error in reading a PEM file. Messages never contain the file's contents.
 #[derive(Debug, thiserror::Error)]
@@ -44,9 +46,13 @@ pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
     Ok(pem)
 }
 
-/// Returns true if the file can be read, and has a byte order mark anywhere.
+/// Returns true if the file can be read, and has a byte order mark: that of UTF-8 anywhere, or one of UTF-16 at its start.
 pub(crate) fn has_byte_order_mark(path: &Path) -> bool {
-    std::fs::read(path).is_ok_and(|bytes| memmem::find(&bytes, BYTE_ORDER_MARK).is_some())
+    let Ok(bytes) = std::fs::read(path) else {
+        return false;
+    };
+    let is_utf_16 = UTF_16_MARKS.iter().any(|mark| bytes.starts_with(mark));
+    is_utf_16 || memmem::find(&bytes, BYTE_ORDER_MARK).is_some()
 }
 
 fn without_byte_order_marks(mut bytes: &[u8]) -> Vec<u8> {

@@ -293,6 +293,71 @@ fn the_authorities_in_ssl_cert_file_are_read_like_other_files() {
     assert!(message.contains(&format!("ca.pem {JOINED}")), "{message}");
 }
 
+/// Returns a site whose gateway uses NATS, with a client certificate and the settings in `more`.
+fn nats_site(more: &str) -> Site {
+    let site = Site::new();
+    site.write("cert.pem", &site.chain(VALID, VALID));
+    site.write("ca.pem", &site.root_pem());
+    site.write("nats-cert.pem", &site.chain(VALID, VALID));
+    site.write("nats-key.pem", &site.server.key.serialize_pem());
+    site.configure(&format!(
+        "store = 'nats'\nnode_name = 'a'\nnats_urls = ['tls://localhost:1']\nallow_unchecked_sync = true\n\
+         nats_tls_cert = 'nats-cert.pem'\nnats_tls_key = 'nats-key.pem'\n{more}"
+    ));
+    site
+}
+
+#[track_caller]
+fn expect_mark_error(command: &mut Command, setting: &str, file: &str) {
+    let message = expect_usage_error(command);
+    let expected =
+        format!("{file} has a byte order mark (BOM): save the file as UTF-8 without one");
+    assert!(message.contains(&format!("{setting}: ")), "{message}");
+    assert!(message.contains(&expected), "{message}");
+}
+
+#[test]
+fn a_tls_file_for_nats_with_a_byte_order_mark_is_refused() {
+    let site = nats_site("nats_tls_ca = 'ca.pem'");
+    for (setting, file) in [
+        ("nats_tls_ca", "ca.pem"),
+        ("nats_tls_cert", "nats-cert.pem"),
+        ("nats_tls_key", "nats-key.pem"),
+    ] {
+        let path = site.directory.path().join(file);
+        let pem = std::fs::read_to_string(&path).unwrap();
+        let marked = format!("{MARK}{pem}");
+        let joined = format!("{pem}{marked}");
+        // Windows PowerShell writes this with `>`.
+        let utf_16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+        for contents in [marked.as_bytes(), joined.as_bytes(), &utf_16] {
+            std::fs::write(&path, contents).unwrap();
+            expect_mark_error(&mut site.command(&["config", "check"]), setting, file);
+            expect_mark_error(&mut site.command(&["serve"]), setting, file);
+        }
+        site.write(file, &pem);
+    }
+    site.check();
+}
+
+#[test]
+fn a_byte_order_mark_in_ssl_cert_file_is_refused_only_if_nats_needs_that_file() {
+    let command = |site: &Site, words| {
+        site.write("system.pem", &format!("{MARK}{}", site.root_pem()));
+        let mut command = site.command(words);
+        command.env("SSL_CERT_FILE", "system.pem");
+        command
+    };
+    let site = nats_site("");
+    for words in [&["config", "check"][..], &["serve"]] {
+        expect_mark_error(&mut command(&site, words), "SSL_CERT_FILE", "system.pem");
+    }
+
+    let site = nats_site("nats_tls_ca = 'ca.pem'");
+    let (code, _, stderr) = run_to_completion(&mut command(&site, &["config", "check"]));
+    assert_eq!(code, 0, "{stderr}");
+}
+
 #[test]
 fn files_that_are_joined_without_a_line_break_are_refused_with_that_reason() {
     let site = Site::new();

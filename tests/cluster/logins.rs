@@ -62,12 +62,11 @@ impl Files {
         )
     }
 
-    /// Puts a byte order mark at the start of each file that the gateway reads.
-    fn mark_gateway_files(&self) {
-        for name in ["ca", "client", "client-key"] {
-            let text = fs::read_to_string(self.path(name)).unwrap();
-            self.write(name, &format!("\u{feff}{text}"));
-        }
+    /// Puts a byte order mark at the start of a file, and returns the file's former text.
+    fn mark(&self, name: &str) -> String {
+        let text = fs::read_to_string(self.path(name)).unwrap();
+        self.write(name, &format!("\u{feff}{text}"));
+        text
     }
 
     fn with_certificate(&self, mut command: Command) -> Command {
@@ -208,21 +207,21 @@ async fn a_renewed_authority_and_client_certificate_are_read_and_half_written_on
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn tls_files_with_a_byte_order_mark_are_read_and_renewed_and_still_verify_the_server() {
+async fn a_renewed_tls_file_with_a_byte_order_mark_is_reported_and_can_be_repaired() {
     let files = Files::new();
     files.issue_certificates();
-    files.mark_gateway_files();
     let mut cluster = files.tls_cluster("verify: true", "");
     let a = Node::start(&mut files.with_certificate(cluster.serve("a"))).await;
     let mut ann = a.reliable("ann").await;
 
-    files.issue_certificates();
-    files.mark_gateway_files();
-    // The server still has a certificate of the old authority.
-    let mut b = files.with_certificate(cluster.serve("b"));
-    expect_output(&mut b, 2, &["invalid peer certificate"]).await;
-    cluster.nats.restart_all().unwrap();
-    publish_until_stored(&mut ann, 1, "renewed").await;
+    for (ack_id, name) in [(1, "ca"), (2, "client"), (3, "client-key")] {
+        let text = files.mark(name);
+        cluster.nats.restart_all().unwrap();
+        let problem = format!("{} has a byte order mark", files.path(name).display());
+        a.wait_for_log(&problem).await;
+        files.write(name, &text);
+        publish_until_stored(&mut ann, ack_id, "repaired").await;
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clap::parser::ValueSource;
 use clap::{Args, Subcommand};
 use oncewire::config::{Config, FlatConfig, Store};
-use oncewire::gateway::{Gateway, Storage};
+use oncewire::gateway::{Gateway, Storage, nats_settings};
 use oncewire::store::MemoryStore;
 use oncewire::telemetry::LogFilter;
 use oncewire::{pem, traces};
@@ -73,18 +73,14 @@ pub fn run(command: &ConfigCommand) -> Result<(), Failure> {
 async fn check(args: &ConfigArgs) -> Result<(), Failure> {
     let (config, _) = serve::load_config(args.file(), &args.serve)?;
     LogFilter::parse(&config.log).map_err(usage_failure)?;
-    for (key, path) in [
-        ("nats_credentials", &config.nats_credentials),
-        ("nats_tls_ca", &config.nats_tls_ca),
-        ("nats_tls_cert", &config.nats_tls_cert),
-        ("nats_tls_key", &config.nats_tls_key),
-    ] {
-        if config.store == Store::Nats
-            && let Some(path) = path
-            && let Err(error) = pem::read(path)
-        {
-            return Err(Failure::Usage(format!("{key}: {error}")));
+    if config.store == Store::Nats {
+        if let Some(path) = &config.nats_credentials {
+            pem::read(path)
+                .map_err(|error| Failure::Usage(format!("nats_credentials: {error}")))?;
         }
+        nats_settings(&config)
+            .check_tls_files()
+            .map_err(usage_failure)?;
     }
     let mut warnings = serve::warnings(&config);
     // Check the trace settings, and build a gateway without starting it. This reads the files that a real

@@ -57,9 +57,12 @@ impl NextServer {
     }
 
     /// Adds a reconnect callback to `options`. The callback selects the server that was passed to `set`, if
-    /// any, or else `default`. It also logs why earlier connection attempts failed.
-    fn install(&self, options: ConnectOptions, default: Option<ServerAddr>) -> ConnectOptions {
+    /// any, or else the only URL of `settings`. It also logs why earlier connection attempts failed.
+    fn install(&self, options: ConnectOptions, settings: &NatsSettings) -> ConnectOptions {
         let next = self.clone();
+        let settings = settings.clone();
+        // By default, dial the only URL rather than an address of it, which may have left DNS since a move.
+        let default = settings.only_server();
         let throttle = KeyedLogThrottle::new(RECONNECT_FAILURE);
         options.reconnect_to_server_callback(move |pool, _| {
             for failed in &pool {
@@ -68,7 +71,12 @@ impl NextServer {
                 };
                 let server = server_name(failed.addr.as_url_str());
                 if throttle.should_log(&format!("{server}: {error}"), Instant::now()) {
-                    tracing::warn!(%server, %error, "{RECONNECT_FAILURE}");
+                    // If a renewed TLS file is unusable, the client's own error names neither the file nor the flaw.
+                    let tls_problem = settings
+                        .check_tls_files()
+                        .err()
+                        .map(tracing::field::display);
+                    tracing::warn!(%server, %error, tls_problem, "{RECONNECT_FAILURE}");
                 }
             }
             let next = next.0.lock().take().or_else(|| default.clone());
@@ -401,9 +409,8 @@ async fn dial(
     login.is_tls_first = settings.requires_tls();
     loop {
         let events = events.clone();
-        // By default, dial the only URL rather than an address of it, which may have left DNS since a move.
         let options = next_server
-            .install(login.options(), settings.only_server())
+            .install(login.options(), settings)
             .name("oncewire")
             .reconnect_delay_callback(|attempts| {
                 RETRY_PAUSE * attempts.saturating_sub(1).min(5) as u32

@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 use async_nats::{Auth, ConnectError, ConnectErrorKind, ConnectOptions};
 use nkeys::KeyPair;
 use parking_lot::Mutex;
-use tokio_rustls::rustls::ClientConfig;
 
-use super::tls;
 use crate::config::Secret;
 use crate::store::StoreError;
 use crate::store::error::Result;
@@ -35,8 +33,6 @@ pub struct Login {
     credentials: Arc<Mutex<Credentials>>,
     /// Limits how often the warning about unreadable credentials is logged.
     unreadable_throttle: LogThrottle,
-    /// The TLS settings, if `async_nats` can't read the files itself.
-    tls_config: Option<ClientConfig>,
     /// True if the TLS handshake precedes the server's first message, `INFO` (`handshake_first` in NATS).
     pub is_tls_first: bool,
 }
@@ -50,11 +46,11 @@ enum Credentials {
 impl Login {
     /// Fails if the credentials or the TLS files can't be read.
     pub fn new(settings: &NatsSettings) -> Result<Self> {
+        settings.check_tls_files()?;
         Ok(Self {
             credentials: Arc::new(Mutex::new(Credentials::read(settings)?)),
             settings: settings.clone(),
             unreadable_throttle: LogThrottle::new(UNREADABLE, ""),
-            tls_config: tls::config_for_marked_files(settings)?,
             is_tls_first: false,
         })
     }
@@ -77,10 +73,6 @@ impl Login {
         }
         if let Some((certificate, key)) = self.settings.tls_cert_and_key.clone() {
             options = options.add_client_certificate(certificate, key);
-        }
-        if let Some(config) = self.tls_config.clone() {
-            // This takes precedence over the files above.
-            options = options.tls_client_config(config);
         }
         if let Some(url) = self.settings.only_server() {
             // A server that is dialed by its address must still have a certificate for the URL's host.

@@ -10,4 +10,3 @@ pub mod router;
 pub mod space;
 pub mod standby;
 pub mod stream;
-mod tls;
