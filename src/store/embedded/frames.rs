@@ -50,6 +50,9 @@ const READ_AHEAD_BYTES: u64 = 128 * 1024;
 const GROWTH_DIVISOR: u64 = 4;
 const GROWTH_BYTES_MIN: u64 = 32 * 1024;
 const GROWTH_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// A new file is synced each time it has been filled with this many bytes. The commits of all hubs wait behind that sync:
+/// at 125 MB/s, 8 ms for 1 MiB, but over half a second for a whole copy of 64 MiB.
+const FILL_STEP_BYTES: u64 = 1024 * 1024;
 
 /// The place where a frame starts, or would start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -379,6 +382,8 @@ pub struct FrameWriter {
     pub syncer: Arc<Syncer>,
     /// The file's length with its reserved space.
     reserved_len: u64,
+    /// While `create_temp` fills the file, the position after which the next sync is due.
+    next_sync_position: Option<u64>,
 }
 
 impl FrameWriter {
@@ -432,7 +437,9 @@ impl FrameWriter {
         let create = || {
             let file = disk.create(&temp).with_path(path)?;
             let mut writer = Self::start(path, file, label, first_number)?;
+            writer.next_sync_position = Some(FILL_STEP_BYTES);
             fill(&mut writer)?;
+            writer.next_sync_position = None;
             writer.file.file.sync().with_path(path)?;
             Ok(writer)
         };
@@ -470,6 +477,7 @@ impl FrameWriter {
             end,
             syncer,
             reserved_len: end.position,
+            next_sync_position: None,
         }
     }
 
@@ -521,6 +529,12 @@ impl FrameWriter {
             bytes: std::mem::take(bytes).into(),
         };
         self.end = frame.end();
+        if let Some(position) = &mut self.next_sync_position
+            && self.end.position >= *position
+        {
+            *position = self.end.position + FILL_STEP_BYTES;
+            self.file.file.sync().with_path(&self.file.path)?;
+        }
         Ok(frame)
     }
 

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,6 +39,15 @@ struct State {
     are_syncs_blocked: bool,
     blocked_syncs: u64,
     cache: PageCache,
+    /// The successful writes and syncs, each with the path of its file.
+    operations: Vec<(String, Operation)>,
+}
+
+/// What has been done to a file.
+#[derive(Debug, Clone)]
+pub(super) enum Operation {
+    Write(Range<u64>),
+    Sync,
 }
 
 /// The faults to inject.
@@ -101,6 +111,13 @@ impl FaultyDisk {
     /// Returns the number of bytes that have been read from files that are open for writing.
     pub(super) fn read_bytes(&self) -> u64 {
         self.0.state.lock().read_bytes
+    }
+
+    /// Returns the operations on the files whose paths contained `text` when they were opened, and forgets them.
+    pub(super) fn take_operations(&self, text: &str) -> Vec<Operation> {
+        let operations = &mut self.0.state.lock().operations;
+        let taken = operations.extract_if(.., |(path, _)| path.contains(text));
+        taken.map(|(_, operation)| operation).collect()
     }
 
     pub(super) fn is_power_off(&self) -> bool {
@@ -321,6 +338,8 @@ impl DiskFile for FaultyFile {
         let change = Change::Write(offset as usize, bytes.to_vec());
         state.cache.change(self.inode, change);
         self.file.write(offset, bytes)?;
+        let operation = Operation::Write(offset..offset + bytes.len() as u64);
+        state.operations.push((self.path.clone(), operation));
         if !spend(&mut state.faults.writes_fail_after, 1) {
             return Err(io::Error::other("a write failed"));
         }
@@ -355,6 +374,7 @@ impl FaultyFile {
         }
         state.journal_sync_count += u64::from(self.path.contains("/journal-"));
         state.cache.sync_file(self.inode);
+        state.operations.push((self.path.clone(), Operation::Sync));
         Ok(())
     }
 

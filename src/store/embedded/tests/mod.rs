@@ -1,6 +1,7 @@
 //! Tests of the embedded store: conformance, and disk and machine failures.
 
 mod backup;
+mod cloud_disk;
 mod crashes;
 mod damage;
 mod epoch;
