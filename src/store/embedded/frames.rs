@@ -128,6 +128,7 @@ impl FrameBuffer {
 #[derive(Debug)]
 pub struct FrameFile {
     pub path: PathBuf,
+    /// The label when the file was opened.
     pub label: [u64; 2],
     pub file: Arc<dyn DiskFile>,
     pub id: u64,
@@ -395,14 +396,7 @@ impl FrameWriter {
         first_number: u64,
     ) -> Result<Self> {
         let id = rand::random();
-        let mut header = MAGIC.to_vec();
-        header.put_u32_le(VERSION);
-        header.put_u64_le(id);
-        header.put_u64_le(label[0]);
-        header.put_u64_le(label[1]);
-        let checksum = xxh3_64(&header);
-        header.put_u64_le(checksum);
-        file.write(0, &header).with_path(path)?;
+        file.write(0, &file_header(id, label)).with_path(path)?;
         let file = Arc::new(FrameFile {
             path: path.to_owned(),
             label,
@@ -538,6 +532,12 @@ impl FrameWriter {
         Ok(frame)
     }
 
+    /// Replaces the label in the stored header, and keeps the frames valid. Does not sync.
+    pub fn store_label(&self, label: [u64; 2]) -> Result<()> {
+        let FrameFile { file, path, id, .. } = &*self.file;
+        file.write(0, &file_header(*id, label)).with_path(path)
+    }
+
     /// Marks `position` as the end of the frames, in a file that has other bytes than zeros after them. Does not sync.
     pub fn mark_end(&self, position: u64) -> Result<()> {
         let FrameFile { file, path, id, .. } = &*self.file;
@@ -591,6 +591,17 @@ pub fn warn_of_tail(path: &Path, bytes: u64) {
              is damage"
         );
     }
+}
+
+fn file_header(id: u64, label: [u64; 2]) -> Vec<u8> {
+    let mut header = MAGIC.to_vec();
+    header.put_u32_le(VERSION);
+    header.put_u64_le(id);
+    header.put_u64_le(label[0]);
+    header.put_u64_le(label[1]);
+    let checksum = xxh3_64(&header);
+    header.put_u64_le(checksum);
+    header
 }
 
 fn end_mark(id: u64) -> [u8; END_MARK_BYTES as usize] {

@@ -9,6 +9,9 @@
 //! replaced atomically. Old frames remain after the new ones, so an end mark follows the newest frame, to tell a
 //! clean end from a torn one. If neither file can take a frame, the segments are synced instead.
 //!
+//! A file starts small, because a gateway with one hub never uses it. When a small file is full, it grows to its maximum
+//! length in one step, and keeps its frames. That takes one sync, whereas recycling takes one for each of its segments.
+//!
 //! At a start, at a stop and in an erasure, the journal is emptied: both files are recycled and shrunk, and what is left of
 //! their old frames is overwritten with zeros.
 //!
@@ -44,9 +47,8 @@ use crate::store::StoreError;
 use crate::store::error::Result;
 use crate::telemetry::LogThrottle;
 
-/// The initial length of each file, in bytes. A file grows by `GROWTH_FACTOR` each time it fills up.
+/// The initial length of each file, in bytes.
 const FILE_BYTES_MIN: u64 = 32 * 1024;
-const GROWTH_FACTOR: u64 = 8;
 /// The maximum length of each file, in bytes.
 pub const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// On a small volume, a file is also limited to the reserve of free space divided by this.
@@ -61,6 +63,8 @@ pub struct Journal {
     active: Mutex<usize>,
     /// The entries from before the start whose replay has failed.
     unreplayed: Mutex<StoredJournal>,
+    /// When the last emptying began. Locked during an emptying, because two at once could lock both files.
+    emptied_at: Mutex<Option<Instant>>,
     /// See [`Journal::has_leftovers`].
     has_leftovers: AtomicBool,
     file_bytes_max: u64,
@@ -116,6 +120,7 @@ impl Journal {
             ],
             active: Mutex::default(),
             unreplayed: Mutex::new(stored),
+            emptied_at: Mutex::default(),
             has_leftovers: AtomicBool::new(false),
             file_bytes_max,
             space: Arc::clone(space),
@@ -151,7 +156,7 @@ impl Journal {
             let Some(mut file) = self.files[index].try_lock() else {
                 continue;
             };
-            match file.append(&mut buffer) {
+            match self.append(&mut file, &mut buffer) {
                 Ok(true) => {
                     for &(_, syncer) in batches {
                         let segment = file.segments.entry(Arc::as_ptr(syncer).addr());
@@ -168,7 +173,7 @@ impl Journal {
             }
             if !std::mem::replace(&mut file.is_recycling, true) {
                 let journal = Arc::clone(self);
-                let len = (file.len * GROWTH_FACTOR).min(self.len_max());
+                let len = self.len_max();
                 drop(file);
                 pool.spawn(move || journal.recycle(index, len));
             }
@@ -176,13 +181,61 @@ impl Journal {
         false
     }
 
+    /// Writes and syncs a frame. Returns false if the file is full and can't grow. After that or an error, the file takes no more.
+    fn append(&self, file: &mut JournalFile, buffer: &mut FrameBuffer) -> Result<bool> {
+        let Some(mut writer) = file.writer.take() else {
+            return Ok(false);
+        };
+        let end = writer.end.position + buffer.stored_bytes();
+        let needed_len = end + END_MARK_BYTES;
+        if needed_len > file.len && !self.grow(file, &writer, needed_len)? {
+            return Ok(false);
+        }
+        file.has_frame_bytes = true;
+        writer.mark_end(end)?;
+        writer.write(buffer)?;
+        writer.syncer.sync()?;
+        file.writer = Some(writer);
+        Ok(true)
+    }
+
+    /// Gives a file its maximum length. Returns false if that is less than `needed_len`, or if there is no space.
+    fn grow(&self, file: &mut JournalFile, writer: &FrameWriter, needed_len: u64) -> Result<bool> {
+        let len = self.len_max();
+        if len < needed_len {
+            return Ok(false);
+        }
+        // Growing is only an optimization, so it may use only space that publishes could use.
+        let claim = self.space.claim(Priority::Publish, len - file.len);
+        if claim.is_err() || file.file.set_len(len).is_err() {
+            return Ok(false);
+        }
+        // At no time may the file be shorter than its label says.
+        writer.syncer.sync()?;
+        file.len = len;
+        writer.store_label([self.id, len])?;
+        Ok(true)
+    }
+
     /// Recycles both files, shrinks them, and erases their old frames. Blocks the calling thread. Commits go on meanwhile.
     pub fn empty(&self) {
+        self.empty_once_after(Instant::now());
+    }
+
+    /// Like [`Journal::empty`], unless another emptying has begun after `time`. So hubs that wait together share one.
+    pub fn empty_once_after(&self, time: Instant) {
+        let mut emptied_at = self.emptied_at.lock();
+        if emptied_at.is_some_and(|emptied_at| emptied_at > time) {
+            return;
+        }
+        *emptied_at = Some(Instant::now());
         let len = FILE_BYTES_MIN.min(self.file_bytes_max);
         let mut has_leftovers = false;
-        for file in &self.files {
-            let mut file = file.lock();
-            if !file.is_empty_with_len(len) {
+        // The active file comes last, so that the other is ready to take over, and its new frames can stay.
+        let active = *self.active.lock();
+        for index in [1 - active, active] {
+            let mut file = self.files[index].lock();
+            if !file.is_empty_within(len) {
                 self.recycle_locked(&mut file, len);
             }
             if let Err(error) = file.erase_old_frames() {
@@ -208,15 +261,6 @@ impl Journal {
         if !self.unreplayed.lock().is_empty() {
             return;
         }
-        // Growing is only an optimization, so it may use only space that publishes could use.
-        let claim = self
-            .space
-            .claim(Priority::Publish, len.saturating_sub(file.len));
-        let len = if claim.is_ok() {
-            len
-        } else {
-            len.min(file.len)
-        };
         if let Err(error) = file.recycle(self.id, len) {
             self.warn(&error);
         }
@@ -248,25 +292,8 @@ impl JournalFile {
         })
     }
 
-    fn is_empty_with_len(&self, len: u64) -> bool {
-        self.writer.is_some() && self.segments.is_empty() && self.len == len
-    }
-
-    /// Writes and syncs a frame. Returns false if the file is full. After that or an error, it takes no more.
-    fn append(&mut self, buffer: &mut FrameBuffer) -> Result<bool> {
-        let Some(mut writer) = self.writer.take() else {
-            return Ok(false);
-        };
-        let end = writer.end.position + buffer.stored_bytes();
-        if end + END_MARK_BYTES > self.len {
-            return Ok(false);
-        }
-        self.has_frame_bytes = true;
-        writer.mark_end(end)?;
-        writer.write(buffer)?;
-        writer.syncer.sync()?;
-        self.writer = Some(writer);
-        Ok(true)
+    fn is_empty_within(&self, len: u64) -> bool {
+        self.writer.is_some() && self.segments.is_empty() && self.len <= len
     }
 
     /// Overwrites all that follows the end mark with zeros, if the file has been recycled and has no frame yet. Does not sync,
@@ -285,18 +312,13 @@ impl JournalFile {
         Ok(())
     }
 
-    /// Syncs the file's segments, and then empties it. It gets the length `len` if that is possible.
+    /// Syncs the file's segments, and then empties it. A file that is longer than `len` shrinks to that length.
     fn recycle(&mut self, journal_id: u64, len: u64) -> Result<()> {
         self.writer = None;
         for syncer in self.segments.values() {
             syncer.sync()?;
         }
         self.segments.clear();
-        // At no time may the file be shorter than its label says.
-        if len > self.len && self.file.set_len(len).is_ok() {
-            self.file.sync().with_path(&self.path)?;
-            self.len = len;
-        }
         let len = len.min(self.len);
         let writer = FrameWriter::start(&self.path, Arc::clone(&self.file), [journal_id, len], 0)?;
         writer.mark_end(writer.end.position)?;

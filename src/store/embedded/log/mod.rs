@@ -12,6 +12,7 @@ pub mod tail;
 pub mod tail_buffer;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
@@ -244,12 +245,13 @@ impl Log for EmbeddedLog {
 
     fn erase_leftovers(&self, _: Offset) -> BoxFuture<'static, Result<()>> {
         let journal = self.workers.journal();
+        let requested_at = Instant::now();
         self.run_command(move |files| {
             let meta_result = files.meta.erase_dead_entries(&files.space);
             let Some(journal) = journal else {
                 return meta_result;
             };
-            journal.empty();
+            journal.empty_once_after(requested_at);
             meta_result?;
             if journal.has_leftovers() {
                 let problem = "the journal could not be emptied".to_owned();

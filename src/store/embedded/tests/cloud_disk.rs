@@ -1,6 +1,11 @@
 //! Patterns of writes and syncs that cost nothing on a local disk, but stall the hubs on a cloud volume.
 
+use std::time::Instant;
+
+use super::super::directory::JOURNAL_FILES;
 use super::super::frames::{FrameBuffer, FrameWriter};
+use super::super::journal::{FILE_BYTES_MAX, JournalEntry};
+use super::super::pool::ThreadPool;
 use super::faulty_disk::{Faults, FaultyDisk, Operation};
 use super::*;
 
@@ -10,7 +15,7 @@ const MIB: u64 = 1024 * KIB;
 const ITEM_BYTES: usize = 100_000;
 
 /// Returns the number of bytes that each sync had to store.
-fn bytes_per_sync(operations: &[Operation]) -> Vec<u64> {
+pub(super) fn bytes_per_sync(operations: &[Operation]) -> Vec<u64> {
     let mut sizes = Vec::new();
     let mut bytes = 0;
     for operation in operations {
@@ -97,4 +102,129 @@ fn a_copy_is_given_up_if_one_of_its_syncs_fails() {
     let error = created.err().unwrap();
     assert!(!error.is_fatal(), "the original is intact: {error}");
     assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 0);
+}
+
+/// A journal without a store. Its full files are never recycled, because no thread serves its pool.
+pub(super) struct BareJournal {
+    pub(super) journal: Arc<Journal>,
+    pub(super) directory: DataDirectory,
+    _root: TempDir,
+}
+
+/// A segment on a disk of its own, so that a test can block its syncs alone.
+pub(super) struct BareSegment {
+    disk: FaultyDisk,
+    writer: FrameWriter,
+    _root: TempDir,
+}
+
+impl BareJournal {
+    pub(super) fn new(disk: &FaultyDisk, file_bytes_max: u64) -> Self {
+        let root = TempDir::new().unwrap();
+        let directory = DataDirectory::open(root.path(), Arc::new(disk.clone())).unwrap();
+        let space = Arc::new(SpaceTracker::new(Arc::new(disk.clone()), root.path()));
+        let journal = Journal::open(&directory, &space, file_bytes_max).unwrap();
+        Self {
+            journal: Arc::new(journal.unwrap()),
+            directory,
+            _root: root,
+        }
+    }
+
+    /// Returns true if the journal has made a batch of `bytes` durable.
+    pub(super) fn commit(&self, segment: &BareSegment, bytes: usize) -> bool {
+        let entry = JournalEntry {
+            hub: chat(),
+            base: Offset(0),
+            position: 0,
+            batch: vec![1; bytes].into(),
+        };
+        let batches = [(&entry, &segment.writer.syncer)];
+        self.journal.commit(&batches, &ThreadPool::default())
+    }
+
+    fn empty_in_background(&self) -> tokio::task::JoinHandle<()> {
+        let journal = Arc::clone(&self.journal);
+        tokio::task::spawn_blocking(move || journal.empty())
+    }
+}
+
+impl BareSegment {
+    pub(super) fn new() -> Self {
+        let disk = FaultyDisk::default();
+        let root = TempDir::new().unwrap();
+        let path = root.path().join("segment");
+        Self {
+            writer: FrameWriter::create(&disk, &path, [0; 2], 0, |_| Ok(())).unwrap(),
+            disk,
+            _root: root,
+        }
+    }
+
+    pub(super) fn sync_count(&self) -> u64 {
+        self.disk.sync_count()
+    }
+}
+
+#[test]
+fn the_journal_grows_only_into_space_that_publishes_could_use() {
+    // The reserve and its margin take all of the 5 MiB that are free. Otherwise, a file could grow to 80 KiB.
+    let disk = FaultyDisk::with_faults(Faults {
+        volume_bytes: Some((100 * MIB, 95 * MIB)),
+        ..Faults::default()
+    });
+    let bare = BareJournal::new(&disk, FILE_BYTES_MAX);
+    let segment = BareSegment::new();
+    assert!(bare.commit(&segment, 1000));
+    assert!(!bare.commit(&segment, 40_000));
+    for file in JOURNAL_FILES {
+        let path = bare.directory.path().join(file);
+        assert_eq!(path.metadata().unwrap().len(), 32 * KIB);
+    }
+}
+
+#[tokio::test]
+async fn the_journal_takes_commits_while_several_hubs_are_erased() {
+    let bare = BareJournal::new(&FaultyDisk::default(), FILE_BYTES_MAX);
+    let segments = [(); 3].map(|()| BareSegment::new());
+    for segment in &segments {
+        segment.disk.block_syncs(true);
+    }
+    let mut commits = vec![bare.commit(&segments[0], 100)];
+    let mut erasures = vec![bare.empty_in_background()];
+    segments[0].disk.wait_for_blocked_sync().await;
+    commits.push(bare.commit(&segments[1], 100));
+    erasures.push(bare.empty_in_background());
+    segments[0].disk.block_syncs(false);
+    segments[1].disk.wait_for_blocked_sync().await;
+    commits.push(bare.commit(&segments[2], 100));
+    erasures.push(bare.empty_in_background());
+    // This gives the third erasure time to take the last free file, which it must not do.
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    commits.push(bare.commit(&segments[2], 100));
+
+    for segment in &segments {
+        segment.disk.block_syncs(false);
+    }
+    for erasure in erasures {
+        erasure.await.unwrap();
+    }
+    assert_eq!(commits, [true; 4]);
+    assert!(!bare.journal.has_leftovers());
+}
+
+#[test]
+fn erasures_that_wait_together_empty_the_journal_once() {
+    let bare = BareJournal::new(&FaultyDisk::default(), FILE_BYTES_MAX);
+    let segment = BareSegment::new();
+    let syncs_before = segment.sync_count();
+    let requested_at = Instant::now();
+    for _ in 0..3 {
+        assert!(bare.commit(&segment, 100));
+        bare.journal.empty_once_after(requested_at);
+    }
+    assert_eq!(segment.sync_count() - syncs_before, 1);
+
+    bare.journal.empty_once_after(Instant::now());
+    assert_eq!(segment.sync_count() - syncs_before, 2);
 }

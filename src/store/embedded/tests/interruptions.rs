@@ -3,8 +3,8 @@
 
 use oncewire_protocol::log::{CheckpointKey, DefinitionsCheckpoint, IssueTime};
 
-use super::super::journal::{FILE_BYTES_MAX, JournalEntry, StoredJournal};
-use super::super::pool::ThreadPool;
+use super::super::journal::StoredJournal;
+use super::cloud_disk::{BareJournal, BareSegment};
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::page_cache::Survival;
 use super::*;
@@ -222,44 +222,32 @@ fn a_power_failure_while_the_journal_grows_or_shrinks_does_not_damage_it() {
         lengths: 1.0,
         ..Survival::NONE
     };
-    for survival in [only_blocks, only_lengths] {
+    for survival in [only_blocks, only_lengths, Survival::NONE] {
         for steps in 0.. {
             let disk = FaultyDisk::default();
-            let root = TempDir::new().unwrap();
-            let directory = DataDirectory::open(root.path(), Arc::new(disk.clone())).unwrap();
-            let space = Arc::new(SpaceTracker::new(Arc::new(disk.clone()), root.path()));
-            let journal = Journal::open(&directory, &space, FILE_BYTES_MAX).unwrap();
-            let journal = Arc::new(journal.unwrap());
-            let pool = ThreadPool::default();
-            request_growth(&journal, &pool);
+            let bare = BareJournal::new(&disk, 500_000);
+            let segment = BareSegment::new();
+            assert!(bare.commit(&segment, 1000));
+            let syncs_before = segment.sync_count();
             disk.set_faults(stop_after(steps));
-            pool.close();
-            pool.run();
-            let grown_bytes = root.path().join("journal-0").metadata().unwrap().len();
-            journal.empty();
+            let has_grown = bare.commit(&segment, 40_000);
+            if !disk.is_power_off() {
+                bare.journal.empty();
+            }
             let is_finished = !disk.is_power_off();
             disk.lose(survival);
-            let id = StoredJournal::read(&directory).unwrap().id;
-            assert_eq!(id, Some(journal.id), "{survival:?} after {steps} steps");
+            let context = format!("{survival:?} after {steps} steps");
+            let stored = StoredJournal::read(&bare.directory).unwrap();
+            assert_eq!(stored.id, Some(bare.journal.id), "{context}");
+            if segment.sync_count() == syncs_before {
+                let path = segments::path(&bare.directory.hub_path(&chat()), Offset(0));
+                let acknowledged = 1 + usize::from(has_grown);
+                assert!(stored.entries(&path).len() >= acknowledged, "{context}");
+            }
             if is_finished {
-                assert!(grown_bytes > 100_000);
+                assert!(has_grown);
                 break;
             }
         }
     }
-}
-
-/// Offers a new journal more than its files can take.
-fn request_growth(journal: &Arc<Journal>, pool: &ThreadPool) {
-    let entry = JournalEntry {
-        hub: chat(),
-        base: Offset(0),
-        position: 0,
-        batch: vec![0; 100_000].into(),
-    };
-    let root = TempDir::new().unwrap();
-    let segment = root.path().join("segment");
-    let writer =
-        frames::FrameWriter::create(&FaultyDisk::default(), &segment, [0; 2], 0, |_| Ok(()));
-    assert!(!journal.commit(&[(&entry, &writer.unwrap().syncer)], pool));
 }

@@ -5,8 +5,9 @@ use std::fs;
 use futures_util::future::join_all;
 
 use super::super::directory::JOURNAL_FILES;
-use super::super::journal::{OverlayDisk, StoredJournal};
+use super::super::journal::{FILE_BYTES_MAX, OverlayDisk, StoredJournal};
 use super::super::log::committer::JOURNALED_BATCH_BYTES_MAX;
+use super::cloud_disk::bytes_per_sync;
 use super::faulty_disk::{Faults, FaultyDisk, overwrite};
 use super::format::copy_directory;
 use super::*;
@@ -14,6 +15,8 @@ use crate::store::LogReader as _;
 
 const SEGMENT: &str = "00000000000000000000.seg";
 const RECORD_BYTES: usize = 200;
+/// The length of a journal file that has not grown.
+const SMALL: u64 = 32 * 1024;
 
 /// A store whose hubs commit in the same rounds.
 struct Hubs {
@@ -33,10 +36,14 @@ fn name(index: usize) -> HubName {
 
 impl Hubs {
     async fn new(count: usize) -> Self {
-        let disk = FaultyDisk::default();
+        Self::with_journal(count, 100_000, Faults::default()).await
+    }
+
+    async fn with_journal(count: usize, file_bytes_max: u64, faults: Faults) -> Self {
+        let disk = FaultyDisk::with_faults(faults);
         let mut harness = Harness::with_disk(disk.clone());
         harness.environment.boot_id = Some("an earlier boot".to_owned());
-        harness.environment.journal_file_bytes_max = 100_000;
+        harness.environment.journal_file_bytes_max = file_bytes_max;
         let store = harness.store().unwrap();
         let mut logs = Vec::new();
         for index in 0..count {
@@ -71,6 +78,10 @@ impl Hubs {
                 outcome.unwrap();
             }
         }
+    }
+
+    fn journal_lengths(&self) -> [u64; 2] {
+        JOURNAL_FILES.map(|file| self.harness.path().join(file).metadata().unwrap().len())
     }
 
     /// Returns the directory as a kill would leave it.
@@ -149,6 +160,62 @@ async fn the_journal_is_recycled_within_its_limit() {
         assert!(bytes <= 100_000, "{bytes}");
     }
     hubs.assert_durable(100).await;
+}
+
+#[tokio::test]
+async fn busy_hubs_sync_no_segment_after_a_start_or_an_erasure() {
+    let mut hubs = Hubs::with_journal(20, FILE_BYTES_MAX, Faults::default()).await;
+    for _ in 0..2 {
+        assert_eq!(hubs.journal_lengths(), [SMALL, SMALL]);
+        hubs.disk.take_operations("/");
+        hubs.rounds(10, 2000).await;
+        let segment_syncs = bytes_per_sync(&hubs.disk.take_operations("/hubs/hub"));
+        assert_eq!(segment_syncs.len(), 0);
+        assert_eq!(hubs.journal_lengths(), [FILE_BYTES_MAX, SMALL]);
+
+        hubs.logs[0].erase_leftovers(Offset(0)).await.unwrap();
+        // An erasure does not sync its last write.
+        hubs.rounds(1, RECORD_BYTES).await;
+        let journal_syncs = bytes_per_sync(&hubs.disk.take_operations("/journal-"));
+        let bytes: u64 = journal_syncs.iter().sum();
+        assert!(bytes < FILE_BYTES_MAX / 8, "{bytes} bytes were written");
+    }
+    hubs.assert_durable(22).await;
+}
+
+#[tokio::test]
+async fn the_journal_stays_small_for_one_hub_and_for_a_few_shared_syncs() {
+    for (count, rounds) in [(1, 100), (2, 5)] {
+        let mut hubs = Hubs::with_journal(count, FILE_BYTES_MAX, Faults::default()).await;
+        hubs.rounds(rounds, 2000).await;
+        assert_eq!(hubs.journal_lengths(), [SMALL, SMALL]);
+    }
+}
+
+#[tokio::test]
+async fn on_a_small_volume_a_journal_file_grows_to_a_64th_of_the_space() {
+    const VOLUME_BYTES: u64 = 16 << 20;
+    let faults = Faults {
+        volume_bytes: Some((VOLUME_BYTES, 0)),
+        ..Faults::default()
+    };
+    let mut hubs = Hubs::with_journal(20, FILE_BYTES_MAX, faults).await;
+    hubs.rounds(2, 2000).await;
+    assert_eq!(hubs.journal_lengths(), [VOLUME_BYTES / 64, SMALL]);
+    hubs.assert_durable(2).await;
+}
+
+#[tokio::test]
+async fn a_journal_that_is_cut_back_to_its_length_before_it_grew_is_damaged() {
+    let mut hubs = Hubs::new(2).await;
+    hubs.rounds(6, 4000).await;
+    assert_eq!(hubs.journal_lengths(), [100_000, SMALL]);
+    let harness = hubs.without_records();
+    let path = harness.path().join(JOURNAL_FILES[0]);
+    overwrite(&path, &fs::read(&path).unwrap()[..SMALL as usize]);
+    let store = harness.store().unwrap();
+    let error = record_count(&store, 0).await.unwrap_err();
+    assert!(error.is_history_lost(), "{error}");
 }
 
 #[tokio::test]
