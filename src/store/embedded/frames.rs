@@ -27,6 +27,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::{Disk, DiskFile, persist_temp_file, temp_path};
 use super::errors::{IoResultExt, damaged, fatal, is_full};
+use super::space::SpaceTracker;
+use super::zeros::ZerosAhead;
 use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -383,6 +385,7 @@ pub struct FrameWriter {
     pub syncer: Arc<Syncer>,
     /// The file's length with its reserved space.
     reserved_len: u64,
+    zeros: ZerosAhead,
     /// While `create_temp` fills the file, the position after which the next sync is due.
     next_sync_position: Option<u64>,
 }
@@ -471,6 +474,7 @@ impl FrameWriter {
             end,
             syncer,
             reserved_len: end.position,
+            zeros: ZerosAhead::default(),
             next_sync_position: None,
         }
     }
@@ -532,6 +536,12 @@ impl FrameWriter {
         Ok(frame)
     }
 
+    /// Prepares the reserved space after `last`, the last frame, for quick syncs. See [`ZerosAhead::refill`].
+    pub fn write_zeros_ahead(&mut self, last: &Frame, space: &SpaceTracker) {
+        let unused = self.end.position..self.reserved_len;
+        self.zeros.refill(&*self.file.file, last, unused, space);
+    }
+
     /// Replaces the label in the stored header, and keeps the frames valid. Does not sync.
     pub fn store_label(&self, label: [u64; 2]) -> Result<()> {
         let FrameFile { file, path, id, .. } = &*self.file;
@@ -547,6 +557,7 @@ impl FrameWriter {
     /// Cuts the file off after its last frame. Does not sync.
     pub fn truncate(&mut self) -> Result<()> {
         self.reserved_len = self.end.position;
+        self.zeros.truncate(self.end.position);
         let FrameFile { file, path, .. } = &*self.file;
         file.set_len(self.end.position).with_path(path)
     }

@@ -73,6 +73,7 @@ mod repair;
 mod restore;
 mod segments;
 mod space;
+mod zeros;
 
 pub use backup::HubBackupOutcome;
 pub use backup_writer::BackupWriter;

@@ -43,6 +43,7 @@ use super::errors::IoResultExt;
 use super::frames::{END_MARK_BYTES, FrameBuffer, FrameWriter, Syncer};
 use super::pool::ThreadPool;
 use super::space::{Priority, SpaceTracker};
+use super::zeros::ZerosAhead;
 use crate::store::StoreError;
 use crate::store::error::Result;
 use crate::telemetry::LogThrottle;
@@ -82,6 +83,8 @@ struct JournalFile {
     is_recycling: bool,
     /// False while the file is known to have no bytes of any frame.
     has_frame_bytes: bool,
+    /// It outlasts the writer, because the blocks of a recycled file need no zeros again.
+    zeros: ZerosAhead,
     /// The segments that have batches in the file, by the address of their syncer.
     segments: HashMap<usize, Arc<Syncer>>,
 }
@@ -193,7 +196,9 @@ impl Journal {
         }
         file.has_frame_bytes = true;
         writer.mark_end(end)?;
-        writer.write(buffer)?;
+        let frame = writer.write(buffer)?;
+        let unused = needed_len..file.len;
+        file.zeros.refill(&*file.file, &frame, unused, &self.space);
         writer.syncer.sync()?;
         file.writer = Some(writer);
         Ok(true)
@@ -288,6 +293,7 @@ impl JournalFile {
             writer: None,
             is_recycling: false,
             has_frame_bytes: true,
+            zeros: ZerosAhead::default(),
             segments: HashMap::new(),
         })
     }
@@ -325,6 +331,7 @@ impl JournalFile {
         writer.syncer.sync()?;
         if len < self.len {
             self.len = len;
+            self.zeros.truncate(len);
             self.file.set_len(len).with_path(&self.path)?;
         }
         self.writer = Some(writer);

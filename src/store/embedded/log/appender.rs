@@ -600,6 +600,11 @@ impl Commit {
 
     /// Syncs the segment, and completes or fails the commit.
     pub fn sync(mut self) {
+        // Only here do zeros pay off. Other commits don't wait for a sync of their segment.
+        let space = &self.turn.log.files.space;
+        if let Some(active) = &mut *self.turn.log.active.lock() {
+            active.writer.write_zeros_ahead(&self.frame, space);
+        }
         match self.syncer.sync() {
             Ok(()) => self.complete(),
             Err(error) => self.turn.fail(self.frame.count, &error),

@@ -1,5 +1,6 @@
 //! Patterns of writes and syncs that cost nothing on a local disk, but stall the hubs on a cloud volume.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::super::directory::JOURNAL_FILES;
@@ -227,4 +228,180 @@ fn erasures_that_wait_together_empty_the_journal_once() {
 
     bare.journal.empty_once_after(Instant::now());
     assert_eq!(segment.sync_count() - syncs_before, 2);
+}
+
+/// Returns the number of syncs that store a block for the first time. On ext4, those also commit the file system's journal.
+fn slow_syncs(operations: &[Operation]) -> usize {
+    const BLOCK_BYTES: u64 = 4 * KIB;
+    let mut blocks = BTreeSet::new();
+    let mut synced_blocks = 0;
+    let mut count = 0;
+    for operation in operations {
+        match operation {
+            Operation::Write(range) => {
+                blocks.extend(range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES));
+            }
+            Operation::Sync => {
+                count += usize::from(blocks.len() > synced_blocks);
+                synced_blocks = blocks.len();
+            }
+        }
+    }
+    count
+}
+
+/// Returns the size of each write, in bytes.
+fn write_sizes(operations: &[Operation]) -> Vec<u64> {
+    let mut sizes = Vec::new();
+    for operation in operations {
+        if let Operation::Write(range) = operation {
+            sizes.push(range.end - range.start);
+        }
+    }
+    sizes
+}
+
+/// Appends records one at a time, and returns the operations on the segments.
+async fn append_singly(
+    opened: &OpenedHub,
+    disk: &FaultyDisk,
+    numbers: std::ops::Range<u64>,
+    bytes: usize,
+) -> Vec<Operation> {
+    disk.take_operations(".seg");
+    for number in numbers {
+        opened.append(number..number + 1, bytes).await.unwrap();
+    }
+    disk.take_operations(".seg")
+}
+
+#[tokio::test]
+async fn small_commits_go_to_blocks_that_were_filled_with_zeros_256_kib_at_a_time() {
+    let disk = FaultyDisk::default();
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
+    // The segment then has 750 kB of reserved space.
+    opened.append(0..1, 3_000_000).await.unwrap();
+    let operations = append_singly(&opened, &disk, 1..301, 2000).await;
+    assert_eq!(bytes_per_sync(&operations).len(), 300);
+    assert_eq!(slow_syncs(&operations), 3);
+    let mut sizes = write_sizes(&operations);
+    sizes.retain(|bytes| *bytes > 3000);
+    assert_eq!(sizes[..2], [256 * KIB, 256 * KIB]);
+}
+
+#[test]
+fn the_journal_gets_zeros_ahead_again_after_it_has_shrunk() {
+    let disk = FaultyDisk::default();
+    let bare = BareJournal::new(&disk, FILE_BYTES_MAX);
+    let segment = BareSegment::new();
+    for _ in 0..2 {
+        disk.take_operations("/journal-");
+        for _ in 0..100 {
+            assert!(bare.commit(&segment, 4000));
+        }
+        let count = slow_syncs(&disk.take_operations("/journal-"));
+        assert!(count <= 10, "{count} slow syncs");
+        bare.journal.empty();
+    }
+}
+
+#[tokio::test]
+async fn zeros_stay_within_the_reserved_space_and_a_close_cuts_them_off() {
+    let disk = FaultyDisk::default();
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
+    let sizes = write_sizes(&append_singly(&opened, &disk, 0..1, 100).await);
+    assert_eq!(sizes[1..], [32 * KIB]);
+    let length = || harness.segments()[0].metadata().unwrap().len();
+    let open_length = length();
+    opened.close().await;
+    assert_eq!(length(), open_length - 32 * KIB);
+}
+
+#[tokio::test]
+async fn only_frames_under_64_kib_get_zeros() {
+    let mut frame_bytes = Vec::new();
+    for payload_bytes in (65_400..65_536).step_by(8) {
+        let disk = FaultyDisk::default();
+        let harness = Harness::with_disk(disk.clone());
+        let opened = harness.open().await.unwrap();
+        let sizes = write_sizes(&append_singly(&opened, &disk, 0..1, payload_bytes).await);
+        assert_eq!(sizes.len() > 1, sizes[0] < 64 * KIB, "{sizes:?}");
+        frame_bytes.push(sizes[0]);
+    }
+    assert!(frame_bytes[0] < 64 * KIB && frame_bytes.last() > Some(&(64 * KIB)));
+}
+
+#[tokio::test]
+async fn a_hub_that_does_not_sync_gets_no_zeros() {
+    let disk = FaultyDisk::default();
+    let mut harness = Harness::with_disk(disk.clone());
+    harness.durability = Durability::Os;
+    let opened = harness.open().await.unwrap();
+    let operations = append_singly(&opened, &disk, 0..50, 2000).await;
+    assert_eq!(write_sizes(&operations).len(), 50);
+}
+
+#[tokio::test]
+async fn no_zeros_are_written_while_space_is_low() {
+    let volume = |foreign_bytes| Faults {
+        volume_bytes: Some((64 * MIB, foreign_bytes)),
+        ..Faults::default()
+    };
+    let disk = FaultyDisk::with_faults(volume(0));
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
+    disk.set_faults(volume(24 * MIB));
+    assert_eq!(opened.store.check_space().await, StoragePressure::Low);
+    let operations = append_singly(&opened, &disk, 0..50, 2000).await;
+    assert_eq!(write_sizes(&operations).len(), 50);
+
+    disk.set_faults(volume(0));
+    assert_eq!(opened.store.check_space().await, StoragePressure::Normal);
+    let operations = append_singly(&opened, &disk, 50..51, 2000).await;
+    assert_eq!(write_sizes(&operations).len(), 2);
+}
+
+#[tokio::test]
+async fn a_commit_succeeds_if_its_zeros_do_not_fit() {
+    let disk = FaultyDisk::default();
+    let harness = Harness::with_disk(disk.clone());
+    let opened = harness.open().await.unwrap();
+    disk.set_faults(Faults {
+        bytes_left: Some(20_000),
+        ..Faults::default()
+    });
+    append_singly(&opened, &disk, 0..5, 2000).await;
+    assert_eq!(opened.numbers().await.len(), 5);
+}
+
+#[tokio::test]
+async fn a_power_failure_while_zeros_are_written_loses_no_acknowledged_record() {
+    // Each commit has up to five steps, and every second one writes zeros.
+    for steps in 0..20 {
+        for seed in 0..4 {
+            let disk = FaultyDisk::default();
+            let mut harness = Harness::with_disk(disk.clone());
+            let opened = harness.open().await.unwrap();
+            disk.set_faults(Faults {
+                steps_left: Some(steps),
+                ..Faults::default()
+            });
+            let mut end = 0;
+            while opened.append(end..end + 1, 20_000).await.is_ok() {
+                end += 1;
+            }
+            drop(opened);
+            disk.lose_unsynced(steps * 4 + seed);
+            disk.restart(Faults::default());
+            harness.environment.boot_id = Some("a later boot".to_owned());
+            let opened = harness.open().await.unwrap();
+            let kept = opened.numbers().await.len() as u64;
+            assert!(kept == end || kept == end + 1, "{kept} of {end} records");
+            opened.append(kept..kept + 1, 2000).await.unwrap();
+            let expected = Vec::from_iter((0..=kept).map(|number| (number, number)));
+            assert_eq!(opened.numbers().await, expected);
+        }
+    }
 }

@@ -1,0 +1,48 @@
+//! Writes zeros ahead of a file's frames, as PostgreSQL does with the segments of its write-ahead log.
+//!
+//! The first write to a preallocated block changes the file's metadata, so on ext4 its sync also commits the file system's
+//! journal. That takes about three writes to the device instead of one. With zeros ahead, one sync in 128 pays for that if
+//! frames have 2 KiB, and not every second one.
+
+use std::ops::Range;
+
+use super::disk::DiskFile;
+use super::frames::Frame;
+use super::space::SpaceTracker;
+
+/// The most zeros that are written at a time, in bytes.
+const ZEROS_BYTES_MAX: u64 = 256 * 1024;
+/// A frame of this size gets no zeros. Too few such frames would share them to pay for writing each block twice.
+const LARGE_FRAME_BYTES: usize = 64 * 1024;
+
+/// Tracks how far the blocks of one file have been written.
+#[derive(Debug, Default)]
+pub struct ZerosAhead {
+    /// The position after the last zeros.
+    end: u64,
+}
+
+impl ZerosAhead {
+    /// Writes zeros to the start of `unused`, the reserved space after `frame`, if that frame has used up the earlier ones.
+    /// Call it just before the frame's sync.
+    pub fn refill(
+        &mut self,
+        file: &dyn DiskFile,
+        frame: &Frame,
+        unused: Range<u64>,
+        space: &SpaceTracker,
+    ) {
+        if unused.start < self.end || frame.bytes.len() >= LARGE_FRAME_BYTES || space.is_low() {
+            return;
+        }
+        let bytes = unused.end.saturating_sub(unused.start).min(ZEROS_BYTES_MAX);
+        self.end = unused.start + bytes;
+        // A failure only makes the next syncs slower.
+        let _ = file.write(unused.start, &vec![0; bytes as usize]);
+    }
+
+    /// Notes that the file has been cut off at `len`.
+    pub fn truncate(&mut self, len: u64) {
+        self.end = self.end.min(len);
+    }
+}
