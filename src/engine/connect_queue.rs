@@ -20,7 +20,7 @@ use oncewire_protocol::session::{Account, Charge, Pool};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::ConnectTimes;
 
@@ -264,6 +264,18 @@ impl ConnectTurn {
         }
         self.memory = None;
         self.started_at = Instant::now();
+    }
+
+    /// Ends a call that has failed, and waits for `delay` and then for a new turn. Others use the turn meanwhile.
+    pub async fn retry_after(self, delay: Duration) -> Self {
+        let queue = Arc::clone(&self.queue);
+        let account = self.account;
+        let (kind, _) = self.ticket;
+        self.finish(false, false);
+        sleep(delay).await;
+        let mut turn = queue.join(account, kind);
+        turn.wait().await;
+        turn
     }
 
     /// Ends the call, and adapts the limit. `is_answered` is true if the handler has accepted or refused the client.

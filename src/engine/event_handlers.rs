@@ -34,8 +34,7 @@ pub trait EventHandlers: Send + Sync + 'static {
     /// Returns true if the hub has a handler for `disconnected` events.
     fn has_disconnected_handler(&self, hub: &HubName) -> bool;
 
-    /// Returns the turn that the caller of `connect` must wait for, and hold during the call. Returns `None` if there
-    /// is no limit.
+    /// Returns the turn that the caller of `connect` must wait for. Returns `None` if there is no limit.
     ///
     /// # Errors
     /// Fails with `Busy` if too many clients wait.
@@ -48,10 +47,11 @@ pub trait EventHandlers: Send + Sync + 'static {
     }
 
     /// Asks the `connect` handler to accept a new session or a renewal, and to set its user, roles and groups.
-    /// Without a handler the request is accepted unchanged.
+    /// Without a handler the request is accepted unchanged. The `turn` from `connect_turn` ends with the call.
     fn connect(
         &self,
         request: ConnectRequest,
+        turn: Option<ConnectTurn>,
     ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>>;
 
     /// Sends a best-effort notification that a session has started. Returns immediately.
@@ -210,6 +210,7 @@ impl EventHandlers for NoEventHandlers {
     fn connect(
         &self,
         request: ConnectRequest,
+        _: Option<ConnectTurn>,
     ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
         ready(Ok(request.into())).boxed()
     }

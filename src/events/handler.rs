@@ -9,13 +9,12 @@ use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
 use oncewire_protocol::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
-use tokio_util::sync::CancellationToken;
 
 use super::compression::decompress;
 use super::exchange::{self, ExchangeError, HttpResponse};
 use super::metrics::CallMetrics;
 use super::request::{Event, EventKind, REQUEST_ORIGIN, SenderContext};
-use super::retry::{is_retryable, send_with_retries};
+use super::retry::{WaitingClient, is_retryable, send_with_retries};
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
 use crate::engine::{EventError, wall_clock};
@@ -183,7 +182,7 @@ impl Handler {
         Ok((place, memory, Some(connection)))
     }
 
-    /// Sends an event that a client waits for, with the configured retries, until `client_left` is cancelled. A
+    /// Sends an event that a client waits for, with the configured retries, until the `client` has left. A
     /// response with an error status is returned as `Ok`.
     ///
     /// If there is no usable response, logs and counts the failure. The error is `UnusableResponse` if the
@@ -191,9 +190,9 @@ impl Handler {
     pub(super) async fn send(
         &self,
         event: &Event<'_>,
-        client_left: Option<&CancellationToken>,
+        client: Option<&mut WaitingClient>,
     ) -> Result<HttpResponse, EventError> {
-        self.deliver(event, &self.retry_delays, client_left)
+        self.deliver(event, &self.retry_delays, client)
             .await
             .map_err(|failure| {
                 self.report_failure(event.kind.name(), failure.label(), &failure);
@@ -262,7 +261,7 @@ impl Handler {
         &self,
         event: &Event<'_>,
         retry_delays: &[Duration],
-        client_left: Option<&CancellationToken>,
+        client: Option<&mut WaitingClient>,
     ) -> Result<HttpResponse, ExchangeError> {
         let urls = self.urls.as_ref().ok_or(ExchangeError::BadUrl)?;
         let uri = urls.for_event(event.kind.name());
@@ -284,7 +283,7 @@ impl Handler {
                     metrics.as_parent(),
                 )
             };
-            decompress(send_with_retries(retry_delays, client_left, send).await?).await
+            decompress(send_with_retries(retry_delays, client, send).await?).await
         };
         let outcome = tokio::time::timeout(self.timeout, delivery).await;
         let outcome = outcome.unwrap_or(Err(ExchangeError::TimedOut(self.timeout)));

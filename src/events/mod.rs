@@ -56,7 +56,7 @@ use cookies::CookieJars;
 use handler::Handler;
 use memory::EventMemory;
 use request::{Event, EventKind, SenderContext};
-use retry::is_retryable;
+use retry::{WaitingClient, is_retryable};
 use routes::Routes;
 
 /// The log message for clients that must wait for their turn.
@@ -298,6 +298,7 @@ impl EventHandlers for Webhooks {
     fn connect(
         &self,
         request: ConnectRequest,
+        turn: Option<ConnectTurn>,
     ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
         let Some(handler) = self.system_handler(&request.hub, SystemEvent::Connect) else {
             return ready(Ok(request.into())).boxed();
@@ -308,7 +309,14 @@ impl EventHandlers for Webhooks {
         };
         async move {
             let _permit = permit;
-            send_connect(&handler, request).await
+            let left = request.client_left.clone();
+            let mut client = WaitingClient { left, turn };
+            let result = send_connect(&handler, request, &mut client).await;
+            if let Some(turn) = client.turn {
+                let is_answered = matches!(result, Ok(_) | Err(ConnectError::Refused(_)));
+                turn.finish(is_answered, client.left.is_cancelled());
+            }
+            result
         }
         .boxed()
     }
@@ -420,6 +428,7 @@ impl EventHandlers for Webhooks {
 async fn send_connect(
     handler: &Handler,
     request: ConnectRequest,
+    client: &mut WaitingClient,
 ) -> Result<ConnectResponse, ConnectError> {
     let report = |cause, failure: &dyn fmt::Display| {
         handler.report_failure(SystemEvent::Connect.name(), cause, failure);
@@ -441,7 +450,7 @@ async fn send_connect(
             .map_err(|error| report(EventFailure::InvalidRequest, &error))?,
     };
     let response = handler
-        .send(&event, Some(&request.client_left))
+        .send(&event, Some(client))
         .await
         .map_err(|_| ConnectError::Failed)?;
     let status = response.status;

@@ -7,6 +7,28 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::exchange::{ExchangeError, HttpResponse};
+use crate::engine::ConnectTurn;
+
+/// The client that waits for a `connect` event.
+pub(super) struct WaitingClient {
+    /// Cancelled when the client has left.
+    pub left: CancellationToken,
+    /// The turn of the current attempt. `None` if there is no limit, and during a pause.
+    pub turn: Option<ConnectTurn>,
+}
+
+impl WaitingClient {
+    /// Waits for `delay`, and then for a new turn. Returns false as soon as the client has left.
+    async fn pause(&mut self, delay: Duration) -> bool {
+        let pause = async {
+            match self.turn.take() {
+                Some(turn) => self.turn = Some(turn.retry_after(delay).await),
+                None => sleep(delay).await,
+            }
+        };
+        self.left.run_until_cancelled(pause).await.is_some()
+    }
+}
 
 /// Returns true if a request that got this status is worth retrying.
 pub(super) fn is_retryable(status: StatusCode) -> bool {
@@ -14,10 +36,10 @@ pub(super) fn is_retryable(status: StatusCode) -> bool {
 }
 
 /// Calls `send` to send a request. While that fails with a network error or a retryable status, waits for the
-/// next of `delays` and retries, until the delays are used up or `client_left` is cancelled. Returns the last result.
+/// next of `delays` and retries, until the delays are used up or the `client` has left. Returns the last result.
 pub(super) async fn send_with_retries<F: Future<Output = Result<HttpResponse, ExchangeError>>>(
     delays: &[Duration],
-    client_left: Option<&CancellationToken>,
+    mut client: Option<&mut WaitingClient>,
     mut send: impl FnMut() -> F,
 ) -> Result<HttpResponse, ExchangeError> {
     for delay in delays {
@@ -27,15 +49,11 @@ pub(super) async fn send_with_retries<F: Future<Output = Result<HttpResponse, Ex
             Err(ExchangeError::Network(_)) => {}
             _ => return outcome,
         }
-        let Some(client_left) = client_left else {
+        let Some(client) = &mut client else {
             sleep(*delay).await;
             continue;
         };
-        if client_left
-            .run_until_cancelled(sleep(*delay))
-            .await
-            .is_none()
-        {
+        if !client.pause(*delay).await {
             return outcome;
         }
     }

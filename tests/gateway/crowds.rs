@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use oncewire::config::{Config, ConnectTimes};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,7 +28,7 @@ struct Handler {
 }
 
 impl Handler {
-    /// Starts a handler whose responses have this body.
+    /// Starts a handler whose responses have this body. The user `failing` gets the status 500.
     async fn start(body: &'static str) -> Self {
         rlimit::increase_nofile_limit(u64::MAX).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -40,9 +40,12 @@ impl Handler {
         let serving = handler.clone();
         let respond = async move |headers: HeaderMap, _body: String| {
             let user = headers["ce-userid"].to_str().unwrap().to_owned();
-            serving.calls.lock().push(user);
+            serving.calls.lock().push(user.clone());
             serving.releases.acquire().await.unwrap().forget();
-            body
+            match user.as_str() {
+                "failing" => (StatusCode::INTERNAL_SERVER_ERROR, body),
+                _ => (StatusCode::OK, body),
+            }
         };
         let router = axum::Router::new().fallback(respond);
         tokio::spawn(axum::serve(listener, router).into_future());
@@ -187,6 +190,26 @@ async fn renewals_go_first_then_the_account_with_the_fewest_calls_then_the_newes
     }
     handler.releases.add_permits(CALLS_MAX);
     assert_eq!(renewal.await.unwrap(), 101);
+}
+
+#[tokio::test]
+async fn a_failed_call_gives_up_its_turn_and_its_retry_waits_for_a_new_one() {
+    let handler = Handler::start("").await;
+    let gateway = Gateway::with(|config| handler.configure(config)).await;
+    let address = gateway.address();
+    let _failing = send(address, &upgrade(address, HUB, "failing")).await;
+    handler.wait_for(1).await;
+    let _callers = handler.occupy(address, &[HUB], CALLS_MAX - 1).await;
+    let _healthy = send(address, &upgrade(address, HUB, "healthy")).await;
+    wait_for_waiting(address, 1).await;
+
+    handler.releases.add_permits(1);
+    handler.wait_for(CALLS_MAX + 1).await;
+    assert_eq!(handler.calls.lock()[CALLS_MAX], "healthy");
+    wait_for_waiting(address, 1).await;
+    handler.releases.add_permits(1);
+    handler.wait_for(CALLS_MAX + 2).await;
+    assert_eq!(handler.calls.lock()[CALLS_MAX + 1], "failing");
 }
 
 #[tokio::test]

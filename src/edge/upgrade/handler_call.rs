@@ -44,16 +44,12 @@ pub(super) async fn call<T: Send + 'static>(
     let client_left = CancellationToken::new();
     // The server drops this future when the client disconnects.
     let _cancel_on_drop = client_left.clone().drop_guard();
-    event.client_left = client_left.clone();
-    let call = shared.edge.engine.event_handlers().connect(event);
+    event.client_left = client_left;
+    let call = shared.edge.engine.event_handlers().connect(event, turn);
     let shutdown_token = shared.shutdown_token.clone();
     let task = shared.tasks.spawn(async move {
         let result = shutdown_token.run_until_cancelled(call).await;
         let result = result.ok_or(UpgradeError::Unavailable)?;
-        if let Some(turn) = turn {
-            let is_answered = matches!(result, Ok(_) | Err(ConnectError::Refused(_)));
-            turn.finish(is_answered, client_left.is_cancelled());
-        }
         apply(result?)
     });
     task.await

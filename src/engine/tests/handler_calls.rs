@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::engine::task::handler_calls::NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX;
 use crate::engine::task::handler_calls::REPLIES_BYTES_MAX;
-use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers};
+use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, ConnectTurn, EventHandlers};
 
 /// Long enough for any step on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,6 +50,7 @@ impl EventHandlers for ScriptedHandlers {
     fn connect(
         &self,
         _: ConnectRequest,
+        _: Option<ConnectTurn>,
     ) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
         std::future::ready(Err(ConnectError::Failed)).boxed()
     }

@@ -64,7 +64,7 @@ async fn a_hub_whose_name_makes_the_url_too_long_admits_nobody() {
     let handlers = webhooks(&GENERAL.replace("{hub}", &"{hub}".repeat(1000)));
     let mut request = connect_request("a");
     request.hub = HubName::new(&"h".repeat(100)).unwrap();
-    let outcome = handlers.connect(request).await;
+    let outcome = handlers.connect(request, None).await;
     assert!(matches!(outcome, Err(ConnectError::Failed)));
     let failures = &handlers.0.context.counters.events_failed;
     assert!(failures.iter().any(|count| count == ("invalid_request", 1)));

@@ -30,7 +30,7 @@ async fn a_session_sends_only_cookies_set_by_its_own_successful_responses() {
     };
     let event =
         async |id: &str, text: &str| drop(handlers.user_event(&hub(), user_event(id, text)).await);
-    handlers.connect(connect_request("a")).await.unwrap();
+    handlers.connect(connect_request("a"), None).await.unwrap();
     assert_eq!(last_cookie(), None);
     event("a", "fail").await;
     assert_eq!(last_cookie().as_deref(), Some("node=1"));

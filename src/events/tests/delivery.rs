@@ -241,7 +241,7 @@ async fn an_unreachable_handler_fails_after_its_retries() {
         Err(EventError::Failed)
     );
     assert_eq!(
-        handlers.connect(connect_request("c")).await,
+        handlers.connect(connect_request("c"), None).await,
         Err(ConnectError::Failed)
     );
 }
@@ -319,10 +319,13 @@ async fn each_event_goes_to_the_first_matching_handler() {
     );
     handlers.disconnected(&other, disconnected("c")).await;
     let unchanged = handlers
-        .connect(ConnectRequest {
-            hub: other,
-            ..connect_request("c")
-        })
+        .connect(
+            ConnectRequest {
+                hub: other,
+                ..connect_request("c")
+            },
+            None,
+        )
         .await
         .unwrap();
     assert_eq!(
@@ -343,7 +346,7 @@ async fn the_connect_response_sets_the_user_roles_and_groups() {
     .await;
     let accepted = application
         .handlers("")
-        .connect(connect_request("conn-1"))
+        .connect(connect_request("conn-1"), None)
         .await;
     let expected = ConnectResponse {
         user_id: Some(UserId::new("bob")),
@@ -382,7 +385,10 @@ async fn a_refused_client_gets_the_handlers_status() {
     ] {
         let application = FakeApplication::start(move |_| status(code)).await;
         let handlers = application.handlers("timeout_seconds = 10");
-        assert_eq!(handlers.connect(connect_request("c")).await, Err(expected));
+        assert_eq!(
+            handlers.connect(connect_request("c"), None).await,
+            Err(expected)
+        );
         assert_eq!(
             application.events().len(),
             if [408, 503].contains(&code) { 4 } else { 1 },
@@ -391,7 +397,10 @@ async fn a_refused_client_gets_the_handlers_status() {
     }
     let application = FakeApplication::start(|_| Response::new(Body::from("{"))).await;
     assert_eq!(
-        application.handlers("").connect(connect_request("c")).await,
+        application
+            .handlers("")
+            .connect(connect_request("c"), None)
+            .await,
         Err(ConnectError::Failed)
     );
 }

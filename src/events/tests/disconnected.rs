@@ -78,7 +78,7 @@ async fn stalled_notifications_do_not_block_other_events() {
             Ok(HandlerResponse::default())
         );
     }
-    assert!(handlers.connect(connect_request("d")).await.is_ok());
+    assert!(handlers.connect(connect_request("d"), None).await.is_ok());
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
 

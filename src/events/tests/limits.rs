@@ -92,7 +92,7 @@ async fn the_timeout_covers_the_whole_call_and_is_not_retried() {
     let start = tokio::time::Instant::now();
     let outcome = silent
         .handlers("timeout_seconds = 9")
-        .connect(connect_request("c"))
+        .connect(connect_request("c"), None)
         .await;
     assert_eq!(
         (outcome, start.elapsed().as_secs()),
@@ -121,13 +121,13 @@ async fn events_in_flight_are_limited() {
     .await;
     let handlers = application.handlers_with_requests_max(2);
     let first = tokio::spawn(handlers.user_event(&hub(), user_event("a", "hi")));
-    let second = tokio::spawn(handlers.connect(connect_request("b")));
+    let second = tokio::spawn(handlers.connect(connect_request("b"), None));
     assert_eq!(
         handlers.user_event(&hub(), user_event("c", "hi")).await,
         Err(EventError::Busy)
     );
     assert_eq!(
-        handlers.connect(connect_request("c")).await,
+        handlers.connect(connect_request("c"), None).await,
         Err(ConnectError::Busy)
     );
     response_permits.add_permits(2);
@@ -154,16 +154,16 @@ async fn the_connect_events_of_one_user_lock_out_no_other() {
     let application = application_that_stalls_for_ann().await;
     let handlers = application.handlers_with_requests_max(8);
     let _flood: Vec<_> = (0..8)
-        .map(|_| handlers.connect(connect_request("c")))
+        .map(|_| handlers.connect(connect_request("c"), None))
         .collect();
-    let refused = handlers.connect(connect_request("c")).now_or_never();
+    let refused = handlers.connect(connect_request("c"), None).now_or_never();
     assert_eq!(refused, Some(Err(ConnectError::Busy)));
     let bystander = ConnectRequest {
         account: account("bob"),
         user_id: Some(UserId::new("bob")),
         ..connect_request("d")
     };
-    handlers.connect(bystander).await.unwrap();
+    handlers.connect(bystander, None).await.unwrap();
 }
 
 #[tokio::test]
@@ -210,7 +210,7 @@ async fn the_connect_event_of_a_client_that_has_left_is_not_retried() {
         status(503)
     })
     .await;
-    let outcome = application.handlers("").connect(request).await;
+    let outcome = application.handlers("").connect(request, None).await;
     assert_eq!(outcome, Err(ConnectError::FailedWithStatus(503)));
     assert_eq!(application.events().len(), 1);
 }

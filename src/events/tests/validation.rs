@@ -129,7 +129,7 @@ async fn a_handler_that_fails_validation_gets_no_event() {
     let application = FakeApplication::serve(|_| std::future::ready(status(403)).boxed()).await;
     let handlers = application.handlers("");
     assert_eq!(
-        handlers.connect(connect_request("c")).await,
+        handlers.connect(connect_request("c"), None).await,
         Err(ConnectError::Failed)
     );
     assert_eq!(
@@ -151,7 +151,7 @@ async fn a_handler_that_is_too_busy_to_answer_a_revalidation_still_gets_events()
     .await;
     let handlers = application.handlers("");
     for _ in 0..100 {
-        handlers.connect(connect_request("c")).await.unwrap();
+        handlers.connect(connect_request("c"), None).await.unwrap();
         tokio::time::sleep(Duration::from_millis(900)).await;
     }
     assert_eq!(application.requests_with_method(&OPTIONS).len(), 2);

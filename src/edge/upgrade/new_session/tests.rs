@@ -12,8 +12,8 @@ use crate::config::{Config, HubOverrides, Limits, Store};
 use crate::edge::shared::DISCONNECT_EVENTS_MAX;
 use crate::edge::{Admission, Edge, HttpRoutes, Listeners, listen, serve};
 use crate::engine::{
-    ConnectError, ConnectRequest, ConnectedEvent, Engine, EngineOptions, EventError, EventHandlers,
-    HandlerResponse, UserEvent,
+    ConnectError, ConnectRequest, ConnectTurn, ConnectedEvent, Engine, EngineOptions, EventError,
+    EventHandlers, HandlerResponse, UserEvent,
 };
 use crate::store::MemoryStore;
 
@@ -39,7 +39,11 @@ impl EventHandlers for FakeHandlers {
         true
     }
 
-    fn connect(&self, connecting: ConnectRequest) -> BoxFuture<'static, ConnectResult> {
+    fn connect(
+        &self,
+        connecting: ConnectRequest,
+        _: Option<ConnectTurn>,
+    ) -> BoxFuture<'static, ConnectResult> {
         let (reply, response) = oneshot::channel();
         self.calls.send((connecting, reply)).unwrap();
         response
