@@ -1,43 +1,38 @@
 //! Limits the `connect` calls of one configured event handler. The other clients wait here, where they cost the handler
 //! nothing when they give up. A call that the handler has received can't be taken back.
 //!
-//! * Renewals go first, then the account with the fewest calls, and then the newest client, because the oldest is
-//!   always about to give up.
-//! * A handler may be so overloaded that clients give up even during their calls. A call is useful if it is answered
-//!   before its client leaves, and has not queued for long in the handler. Any other call usually lowers the limit by one,
-//!   and every second useful call raises it by one. So about two thirds of the calls are useful, however slow the handler is.
-//! * If the calls of one account or hub hang, the others may exceed the limit as far as the rule of a [`Pool`] allows.
-//!   That excess is called the reserve.
-//! * If all calls hang, one more is made from time to time, as a probe. Once the handler answers again, the older calls no
-//!   longer count. Otherwise a handler that has dropped its calls would get no new one until they time out.
+//! * Order: the hub with the fewest calls goes first, as in fair queuing. Within a hub, renewals go first, then the account
+//!   with the fewest calls, and then the newest client, because the oldest is always about to give up.
+//! * Limit: a handler gets 128 calls at once. The [`Controller`] lowers that limit while the handler is overloaded.
+//! * Reserve: slow calls may mean an overloaded handler or a few broken hubs, and only another hub's call can tell which.
+//!   So hubs then get turns beyond the limit, as in TCP's slow start. A hub begins with one turn, each quick answer earns
+//!   two, and any other call earns none. If the reserve's calls are slow too, the controller shrinks the reserve.
+//! * Probes: if no turn comes free, an account with few calls may exceed the limit as far as the rule of a [`Pool`] allows.
+//!   If all calls hang, one more is made from time to time. Once the handler answers again, the older calls no longer
+//!   count. Otherwise a handler that has dropped its calls would get no new one until they time out.
+
+mod controller;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::session::{Account, Charge, Pool};
+use oncewire_protocol::session::{Account, Charge, HubId, Pool};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::controller::{CALLS_MAX, Controller, EndedCall, QUICK_CALL};
 use crate::config::ConnectTimes;
 
-/// The highest limit on the calls in flight. A handler that needs 200 ms can admit 640 clients a second.
-const CALLS_MAX: usize = 128;
-/// The lowest limit on the calls in flight.
-const CALLS_MIN: usize = 4;
-/// The lowest limit while the handler's answer time is steady. Such a handler may be slow without being overloaded, and
-/// fewer calls would then only admit fewer clients. If it is overloaded, half of the calls make it answer faster, and the
-/// limit can fall further.
-const CALLS_MIN_IF_STEADY: usize = CALLS_MAX / 2;
 /// The time without a new turn after which the calls in flight count as hanging.
 const STALL: Duration = Duration::from_secs(3);
 
 /// The calls and the waiting clients of one handler. The caller must limit how many wait.
 pub struct ConnectQueue {
-    /// The calls in flight. Its capacity is the current limit.
+    /// The calls in flight, by account.
     calls: Arc<Pool>,
     /// The metric of the waiting clients, which all queues share.
     waiting: Gauge,
@@ -46,40 +41,35 @@ pub struct ConnectQueue {
 }
 
 struct State {
-    /// The accounts that have a call or a waiter.
-    accounts: BTreeMap<Account, AccountState>,
-    /// The accounts that have a waiter, in the order in which they are served.
-    ranking: BTreeMap<Rank, Account>,
+    /// The hubs that have a call or a waiter.
+    hubs: BTreeMap<HubId, HubState>,
+    /// The hubs that have a waiter, in the order in which they are served.
+    ranking: BTreeMap<HubRank, HubId>,
+    /// The hubs of `ranking` whose window has room.
+    reserve_ranking: BTreeMap<HubRank, HubId>,
     /// The arrival number of the newest client.
     last_number: u64,
-    /// The calls that count towards the limit, each with the time of its turn.
-    counted: BTreeMap<Ticket, Instant>,
+    /// The calls that count towards the limit, apart from those in `reserve`, each with the time of its turn.
+    regular: BTreeMap<Ticket, Instant>,
+    /// The calls of the reserve, which count towards both limits.
+    reserve: BTreeSet<Ticket>,
+    controller: Controller,
     /// The time at which a waiter last got a turn within the limit.
     last_turn_at: Instant,
     /// The time of the handler's last answer, or of the first call if the queue has been idle since.
     last_answer_at: Instant,
     last_probe_at: Instant,
-    /// The number of useful calls.
-    useful_calls: u64,
-    /// `None` if no call has been answered since the queue was last idle.
-    answer_times: Option<AnswerTimes>,
 }
 
-/// The durations of the answered calls since the queue was last idle.
-#[derive(Clone, Copy)]
-struct AnswerTimes {
-    fastest: Duration,
-    latest: Duration,
-}
-
-impl AnswerTimes {
-    /// Returns true if the `limit` should fall after a call of this `duration` that was not useful.
-    fn suggests_fewer_calls(self, limit: usize, duration: Duration) -> bool {
-        // A call that took much longer than the others shows no overload. For example, only one hub's calls may hang.
-        let is_typical = duration < 2 * self.latest;
-        let is_steady = self.latest <= 2 * self.fastest;
-        is_typical && (!is_steady || limit > CALLS_MIN_IF_STEADY)
-    }
+struct HubState {
+    /// The accounts that have a call or a waiter.
+    accounts: BTreeMap<Account, AccountState>,
+    /// The accounts that have a waiter, in the order in which they are served.
+    ranking: BTreeMap<AccountRank, Account>,
+    /// The number of calls in flight.
+    calls: usize,
+    /// The hub may use the reserve while it has fewer calls than this. Each call that ends sets it anew.
+    window: usize,
 }
 
 struct AccountState {
@@ -98,27 +88,101 @@ pub enum ConnectKind {
 
 /// A waiter's place within its account: its kind, and the number of its arrival.
 type Ticket = (ConnectKind, Reverse<u64>);
-/// An account's place among the accounts: the kind of its first waiter, its calls in flight, and that waiter's number.
-type Rank = (ConnectKind, usize, Reverse<u64>);
+/// An account's place within its hub: the kind of its first waiter, its calls in flight, and that waiter's number.
+type AccountRank = (ConnectKind, usize, Reverse<u64>);
+/// A hub's place among the hubs: its calls in flight, and the place of its first account.
+type HubRank = (usize, AccountRank);
 
 impl AccountState {
-    fn rank(&self) -> Option<Rank> {
+    fn rank(&self) -> Option<AccountRank> {
         let (&(kind, number), _) = self.waiters.first_key_value()?;
         Some((kind, self.calls.amount(), number))
     }
 }
 
-impl State {
-    /// Returns the account that gets the next turn. An account whose calls fill half of the `limit` goes after the
+impl HubState {
+    fn rank(&self) -> Option<HubRank> {
+        let (&first, _) = self.ranking.first_key_value()?;
+        Some((self.calls, first))
+    }
+
+    /// Returns the waiter that gets the hub's next turn. An account whose calls fill half of the `limit` goes after the
     /// new sessions, or a flood of its renewals would keep them all out.
-    fn next_account(&self, limit: usize) -> Option<Account> {
-        let (&(_, calls, _), first) = self.ranking.first_key_value()?;
-        if 2 * calls < limit {
-            return Some(*first);
+    fn next_waiter(&self, limit: usize) -> Option<(Account, Ticket)> {
+        let mut next = self.ranking.first_key_value()?;
+        let (&(_, calls, _), _) = next;
+        if 2 * calls >= limit {
+            let new_sessions = (ConnectKind::NewSession, 0, Reverse(u64::MAX))..;
+            next = self.ranking.range(new_sessions).next().unwrap_or(next);
         }
-        let new_sessions = (ConnectKind::NewSession, 0, Reverse(u64::MAX))..;
-        let other = self.ranking.range(new_sessions).next();
-        Some(*other.map_or(first, |(_, account)| account))
+        let (&(kind, _, number), &account) = next;
+        Some((account, (kind, number)))
+    }
+}
+
+impl State {
+    fn idle(times: ConnectTimes) -> Self {
+        Self {
+            hubs: BTreeMap::new(),
+            ranking: BTreeMap::new(),
+            reserve_ranking: BTreeMap::new(),
+            last_number: 0,
+            regular: BTreeMap::new(),
+            reserve: BTreeSet::new(),
+            controller: Controller::new(times),
+            last_turn_at: Instant::now(),
+            last_answer_at: Instant::now(),
+            last_probe_at: Instant::now(),
+        }
+    }
+
+    fn limit(&self) -> usize {
+        self.controller.limit.calls()
+    }
+
+    /// Returns the number of calls that count towards the limit.
+    fn counted(&self) -> usize {
+        self.regular.len() + self.reserve.len()
+    }
+
+    fn is_waiting(&self, account: Account, ticket: Ticket) -> bool {
+        let hub = self.hubs.get(&account.hub);
+        let own = hub.and_then(|hub| hub.accounts.get(&account));
+        own.is_some_and(|own| own.waiters.contains_key(&ticket))
+    }
+
+    /// Returns the waiter that gets a turn within the limit now, if any.
+    fn next_regular(&self) -> Option<(Account, Ticket)> {
+        if self.counted() >= self.limit() {
+            return None;
+        }
+        let (_, hub) = self.ranking.first_key_value()?;
+        self.hubs.get(hub)?.next_waiter(self.limit())
+    }
+
+    /// Returns the waiter that gets a turn from the reserve now, if any.
+    fn next_in_reserve(&self) -> Option<(Account, Ticket)> {
+        let (&(calls, _), hub) = self.reserve_ranking.first_key_value()?;
+        // A hub's next calls may hang, so it must leave as many turns free as it has calls.
+        if self.reserve.len() + calls >= self.controller.reserve.calls() {
+            return None;
+        }
+        // A handler that answers quickly needs no reserve, because its turns soon come free.
+        let is_quick = |granted_at: &Instant| granted_at.elapsed() < QUICK_CALL;
+        if self.limit() == CALLS_MAX && self.regular.values().all(is_quick) {
+            return None;
+        }
+        self.hubs.get(hub)?.next_waiter(self.limit())
+    }
+
+    /// Notes that the handler has answered a call. If that ends a `silence`, the older calls no longer count.
+    fn note_answer(&mut self, ticket: Ticket, silence: Duration) {
+        if self.last_answer_at.elapsed() >= silence
+            && let Some(&own_time) = self.regular.get(&ticket)
+        {
+            self.regular.retain(|_, time| *time >= own_time);
+        }
+        self.last_answer_at = Instant::now();
     }
 }
 
@@ -129,17 +193,7 @@ impl ConnectQueue {
             calls: Pool::new(CALLS_MAX),
             waiting,
             times,
-            state: Mutex::new(State {
-                accounts: BTreeMap::new(),
-                ranking: BTreeMap::new(),
-                last_number: 0,
-                counted: BTreeMap::new(),
-                last_turn_at: Instant::now(),
-                last_answer_at: Instant::now(),
-                last_probe_at: Instant::now(),
-                useful_calls: 0,
-                answer_times: None,
-            }),
+            state: Mutex::new(State::idle(times)),
         })
     }
 
@@ -147,8 +201,8 @@ impl ConnectQueue {
     pub fn join(self: &Arc<Self>, account: Account, kind: ConnectKind) -> ConnectTurn {
         let (grant, mut granted) = oneshot::channel();
         let mut state = self.state.lock();
-        if state.accounts.is_empty() {
-            state.last_answer_at = Instant::now();
+        if state.hubs.is_empty() {
+            *state = State::idle(self.times);
         }
         state.last_number += 1;
         let ticket = (kind, Reverse(state.last_number));
@@ -162,73 +216,101 @@ impl ConnectQueue {
             ticket,
             granted: granted.try_recv().is_err().then_some(granted),
             memory: None,
+            joined_at: Instant::now(),
             started_at: Instant::now(),
+            is_unloaded: state.controller.is_unloaded(),
         }
     }
 
-    /// Changes an account, and keeps the ranking and the metric up to date.
+    /// Changes an account, and keeps its hub, the rankings and the metric up to date.
     fn update(&self, state: &mut State, account: Account, change: impl FnOnce(&mut AccountState)) {
-        let own = state.accounts.entry(account);
-        let own = own.or_insert_with(|| AccountState {
+        let hub = state.hubs.entry(account.hub).or_insert_with(|| HubState {
+            accounts: BTreeMap::new(),
+            ranking: BTreeMap::new(),
+            calls: 0,
+            window: 1,
+        });
+        if let Some(rank) = hub.rank() {
+            state.ranking.remove(&rank);
+            state.reserve_ranking.remove(&rank);
+        }
+        let own = hub.accounts.entry(account).or_insert_with(|| AccountState {
             calls: self.calls.charge(account, 0),
             waiters: BTreeMap::new(),
         });
         if let Some(rank) = own.rank() {
-            state.ranking.remove(&rank);
+            hub.ranking.remove(&rank);
         }
+        hub.calls -= own.calls.amount();
         let waiters_before = own.waiters.len() as i64;
+
         change(own);
+
         self.waiting
             .inc_by(own.waiters.len() as i64 - waiters_before);
+        hub.calls += own.calls.amount();
         if let Some(rank) = own.rank() {
-            state.ranking.insert(rank, account);
+            hub.ranking.insert(rank, account);
         } else if own.calls.amount() == 0 {
-            state.accounts.remove(&account);
+            hub.accounts.remove(&account);
+        }
+        if let Some(rank) = hub.rank() {
+            state.ranking.insert(rank, account.hub);
+            if hub.calls < hub.window {
+                state.reserve_ranking.insert(rank, account.hub);
+            }
+        } else if hub.calls == 0 {
+            state.hubs.remove(&account.hub);
         }
     }
 
-    /// Gives turns to waiters until the limit is reached.
+    /// Gives the free turns to waiters.
     fn serve(&self, state: &mut State) {
-        let limit = self.calls.capacity();
-        while state.counted.len() < limit
-            && let Some(account) = state.next_account(limit)
-            && let Some(own) = state.accounts.get(&account)
-            && let Some((&ticket, _)) = own.waiters.first_key_value()
-        {
+        while let Some((account, ticket)) = state.next_regular() {
             state.last_turn_at = Instant::now();
+            state.regular.insert(ticket, Instant::now());
+            self.grant(state, account, ticket);
+        }
+        while let Some((account, ticket)) = state.next_in_reserve() {
+            state.reserve.insert(ticket);
             self.grant(state, account, ticket);
         }
     }
 
-    /// Gives a waiter a turn beyond the limit if the calls hang: from the reserve, or as a probe.
+    /// Gives out the turns that the passing of time has allowed: those of the reserve, and a probe for this waiter.
     fn serve_beyond_limit(&self, account: Account, ticket: Ticket) {
-        let mut state = self.state.lock();
-        if state.last_turn_at.elapsed() < STALL {
-            return;
-        }
-        if self.calls.admits(account, 1) {
-            return self.grant(&mut state, account, ticket);
-        }
-        let is_silent = state.last_answer_at.elapsed() >= self.times.silence;
-        if is_silent && state.last_probe_at.elapsed() >= STALL {
-            state.last_probe_at = Instant::now();
-            self.grant(&mut state, account, ticket);
+        let state = &mut *self.state.lock();
+        self.serve(state);
+        if state.is_waiting(account, ticket) && self.admit_probe(state, account) {
+            state.regular.insert(ticket, Instant::now());
+            self.grant(state, account, ticket);
         }
     }
 
-    /// Turns a waiter into a call. Does nothing if it already is one.
+    /// Returns true if the calls hang, and a waiter of `account` may make a probe beyond the limit.
+    fn admit_probe(&self, state: &mut State, account: Account) -> bool {
+        if state.last_turn_at.elapsed() < STALL {
+            return false;
+        }
+        if self.calls.admits_within(state.limit(), account, 1) {
+            return true;
+        }
+        let is_silent = state.last_answer_at.elapsed() >= self.times.silence;
+        if !is_silent || state.last_probe_at.elapsed() < STALL {
+            return false;
+        }
+        state.last_probe_at = Instant::now();
+        true
+    }
+
+    /// Turns a waiter into a call.
     fn grant(&self, state: &mut State, account: Account, ticket: Ticket) {
-        let mut grant = None;
         self.update(state, account, |own| {
-            grant = own.waiters.remove(&ticket);
-            if grant.is_some() {
+            if let Some(grant) = own.waiters.remove(&ticket) {
                 own.calls.set(own.calls.amount() + 1);
+                let _ = grant.send(());
             }
         });
-        if let Some(grant) = grant {
-            state.counted.insert(ticket, Instant::now());
-            let _ = grant.send(());
-        }
     }
 }
 
@@ -240,7 +322,10 @@ pub struct ConnectTurn {
     /// Set until the client has seen that its turn has come.
     granted: Option<oneshot::Receiver<()>>,
     memory: Option<Charge>,
+    joined_at: Instant,
     started_at: Instant,
+    /// True if the call began while the handler had no load.
+    is_unloaded: bool,
 }
 
 impl ConnectTurn {
@@ -264,6 +349,7 @@ impl ConnectTurn {
         }
         self.memory = None;
         self.started_at = Instant::now();
+        self.is_unloaded = self.queue.state.lock().controller.is_unloaded();
     }
 
     /// Ends a call that has failed, and waits for `delay` and then for a new turn. Others use the turn meanwhile.
@@ -278,38 +364,33 @@ impl ConnectTurn {
         turn
     }
 
-    /// Ends the call, and adapts the limit. `is_answered` is true if the handler has accepted or refused the client.
+    /// Ends the call, and adapts the limits. `is_answered` is true if the handler has accepted or refused the client.
     pub fn finish(self, is_answered: bool, has_client_left: bool) {
-        let duration = self.started_at.elapsed();
+        let call = EndedCall {
+            waited: self.started_at - self.joined_at,
+            duration: self.started_at.elapsed(),
+            is_answered,
+            has_client_left,
+            is_unloaded: self.is_unloaded,
+        };
+        let times = self.queue.times;
         let mut state = self.queue.state.lock();
-        let mut is_useful = false;
         if is_answered {
-            if state.last_answer_at.elapsed() >= self.queue.times.silence
-                && let Some(&own_time) = state.counted.get(&self.ticket)
-            {
-                state.counted.retain(|_, time| *time >= own_time);
-            }
-            state.last_answer_at = Instant::now();
-            let fastest = state.answer_times.map_or(duration, |times| times.fastest);
-            let has_queued = duration > self.queue.times.slow_call.max(2 * fastest);
-            is_useful = !has_client_left && !has_queued;
-            state.answer_times = Some(AnswerTimes {
-                fastest: fastest.min(duration),
-                latest: duration,
-            });
+            state.note_answer(self.ticket, times.silence);
         }
-        let calls = &self.queue.calls;
-        let mut limit = calls.capacity();
-        if is_useful {
-            state.useful_calls += 1;
-            limit += usize::from(state.useful_calls.is_multiple_of(2));
-        } else if state
-            .answer_times
-            .is_some_and(|times| times.suggests_fewer_calls(limit, duration))
-        {
-            limit -= 1;
+        if call.is_in_vain() && call.duration < times.brief_call {
+            return;
         }
-        calls.set_capacity(limit.clamp(CALLS_MIN, CALLS_MAX));
+        if let Some(hub) = state.hubs.get_mut(&self.account.hub) {
+            // `calls` still includes this call, so two calls may follow it.
+            hub.window = if call.is_quick() { hub.calls + 1 } else { 0 };
+        }
+        if state.reserve.contains(&self.ticket) {
+            state.controller.adapt_reserve(&call);
+        } else {
+            let is_crowded = !state.ranking.is_empty();
+            state.controller.adapt_limit(&call, is_crowded);
+        }
     }
 }
 
@@ -322,12 +403,9 @@ impl Drop for ConnectTurn {
                 own.calls.set(own.calls.amount() - 1);
             }
         });
-        state.counted.remove(&self.ticket);
+        state.regular.remove(&self.ticket);
+        state.reserve.remove(&self.ticket);
         queue.serve(&mut state);
-        if state.accounts.is_empty() {
-            queue.calls.set_capacity(CALLS_MAX);
-            state.answer_times = None;
-        }
     }
 }
 

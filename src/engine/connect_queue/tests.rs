@@ -1,5 +1,7 @@
 //! The crowds run on the paused clock, against a model of a handler.
 
+mod traffic;
+
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures_util::FutureExt;
@@ -9,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::controller::{CALLS_MIN, RESERVE_MAX};
 use super::*;
 
 fn new_queue() -> Arc<ConnectQueue> {
@@ -18,6 +21,15 @@ fn new_queue() -> Arc<ConnectQueue> {
 fn account(hub: &str, user: &str) -> Account {
     let principal = Principal::user(&UserId::new(user));
     Account::new(&HubName::new(hub).unwrap(), principal)
+}
+
+/// Asserts that the queue keeps nothing of its clients.
+fn assert_is_idle(queue: &ConnectQueue) {
+    assert_eq!((queue.calls.used(), queue.waiting.get()), (0, 0));
+    let state = queue.state.lock();
+    assert!(state.hubs.is_empty());
+    assert!(state.ranking.is_empty() && state.reserve_ranking.is_empty());
+    assert_eq!(state.counted(), 0);
 }
 
 /// A handler that works on its calls in their order, also on those that have timed out.
@@ -52,8 +64,14 @@ impl Handler {
 }
 
 /// Lets all clients in, which return at once after a failure. Returns the calls and the simulated seconds.
-async fn crowd(
+async fn crowd(clients: u32, workers: usize, call_ms: u64, limits: (u64, u64)) -> (u32, u64) {
+    crowd_in_hubs(clients, 1, workers, call_ms, limits).await
+}
+
+/// Like `crowd`, with the clients spread evenly over `hubs`.
+async fn crowd_in_hubs(
     clients: u32,
+    hubs: u32,
     workers: usize,
     call_ms: u64,
     (patience_seconds, timeout_seconds): (u64, u64),
@@ -70,7 +88,7 @@ async fn crowd(
     let mut crowd = JoinSet::new();
     for number in 0..clients {
         let handler = Arc::clone(&handler);
-        let account = account("chat", &number.to_string());
+        let account = account(&format!("hub{}", number % hubs), &number.to_string());
         crowd.spawn(async move {
             while timeout(patience, handler.attempt(account)).await != Ok(true) {}
         });
@@ -106,6 +124,16 @@ async fn a_crowd_gets_in_even_if_128_calls_outlast_its_patience_or_the_timeout()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_crowd_gets_in_even_if_it_is_spread_over_many_hubs() {
+    for hubs in [10, 400] {
+        for (workers, call_ms, limits) in [(1, 1000, (30, 100)), (4, 200, (30, 3))] {
+            let (calls, _) = crowd_in_hubs(400, hubs, workers, call_ms, limits).await;
+            assert!(calls <= 2 * 400 + 128, "{hubs} {workers}: {calls}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_handler_with_enough_workers_keeps_a_high_limit() {
     assert_eq!(crowd(1280, CALLS_MAX, 200, (30, 100)).await, (1280, 2));
     // An attempt has time for four rounds of calls, and the fifth is in vain.
@@ -117,6 +145,7 @@ async fn a_handler_with_enough_workers_keeps_a_high_limit() {
 async fn only_overload_lowers_the_limit_and_an_idle_queue_forgets_it() {
     let queue = new_queue();
     let join = || queue.join(account("chat", "ann"), ConnectKind::NewSession);
+    let limit = || queue.state.lock().limit();
     let held = join();
     let call = async |milliseconds, is_answered, has_client_left| {
         let turn = join();
@@ -124,28 +153,46 @@ async fn only_overload_lowers_the_limit_and_an_idle_queue_forgets_it() {
         turn.finish(is_answered, has_client_left);
     };
     call(1, true, false).await;
-    call(50, true, false).await;
-    call(9000, false, true).await;
-    assert_eq!(queue.calls.capacity(), CALLS_MAX);
+    call(1000, true, false).await;
+    call(9000, true, false).await;
+    call(50, false, false).await;
+    call(50, true, true).await;
+    assert_eq!(limit(), CALLS_MAX);
     for _ in 0..CALLS_MAX {
         call(9000, true, true).await;
     }
-    assert_eq!(queue.calls.capacity(), CALLS_MIN);
+    assert_eq!(limit(), CALLS_MIN);
     drop(held);
-    assert_eq!(queue.calls.capacity(), CALLS_MAX);
-    assert!(queue.state.lock().ranking.is_empty());
+    assert_is_idle(&queue);
+    let _next = join();
+    assert_eq!(limit(), CALLS_MAX);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handler_that_has_never_been_fast_gets_half_of_the_calls() {
+async fn a_slow_handler_keeps_its_limit_if_it_answers_the_first_calls_last() {
     let queue = new_queue();
     let join = |_| queue.join(account("chat", "ann"), ConnectKind::NewSession);
-    let mut calls: Vec<_> = (0..CALLS_MAX).map(join).collect();
-    sleep(Duration::from_secs(20)).await;
-    for turn in calls.drain(1..) {
-        turn.finish(true, true);
+    let calls: Vec<_> = (0..CALLS_MAX).map(join).collect();
+    let _waiters: Vec<_> = (0..2 * CALLS_MAX).map(join).collect();
+    sleep(Duration::from_secs(14)).await;
+    for turn in calls.into_iter().rev() {
+        turn.finish(true, false);
+        assert_eq!(queue.state.lock().limit(), CALLS_MAX);
     }
-    assert_eq!(queue.calls.capacity(), CALLS_MAX / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overloaded_handler_gets_fewer_calls_if_it_answers_the_first_calls_last() {
+    let queue = new_queue();
+    let join = |_| queue.join(account("chat", "ann"), ConnectKind::NewSession);
+    let calls: Vec<_> = (0..CALLS_MAX).map(join).collect();
+    let _waiters: Vec<_> = (0..2 * CALLS_MAX).map(join).collect();
+    for turn in calls.into_iter().rev() {
+        sleep(Duration::from_millis(250)).await;
+        turn.finish(true, false);
+    }
+    // All but the first 20 calls took over 5 s.
+    assert_eq!(queue.state.lock().limit(), 20);
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,6 +227,56 @@ async fn the_hanging_calls_of_one_user_or_hub_keep_out_no_other() {
         let mut next = join(flooder(CALLS_MAX));
         assert!(timeout(STALL, next.wait()).await.is_err());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_reserve_opens_when_calls_are_slow_and_gives_each_new_hub_one_turn() {
+    let queue = new_queue();
+    let join = |hub: usize| {
+        let account = account(&format!("hub{hub}"), "ann");
+        queue.join(account, ConnectKind::NewSession)
+    };
+    let _slow: Vec<_> = (0..CALLS_MAX).map(join).collect();
+    assert!(join(CALLS_MAX).must_wait());
+    sleep(QUICK_CALL).await;
+    let mut reserved = Vec::new();
+    for hub in CALLS_MAX..2 * CALLS_MAX {
+        reserved.extend([join(hub), join(hub)]);
+    }
+    assert_eq!(queue.calls.used(), CALLS_MAX + RESERVE_MAX);
+    let begun: Vec<_> = reserved[..4].iter().map(|turn| !turn.must_wait()).collect();
+    assert_eq!(begun, [true, false, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_handler_with_enough_workers_keeps_its_limit_after_a_quick_answer() {
+    let handler = Arc::new(Handler {
+        queue: new_queue(),
+        workers: Semaphore::new(CALLS_MAX),
+        call_time: Duration::from_secs(7),
+        timeout: Duration::from_secs(100),
+        calls: AtomicU32::new(0),
+    });
+    let join = |user| {
+        handler
+            .queue
+            .join(account("chat", user), ConnectKind::NewSession)
+    };
+    let held = join("held");
+    join("refused").finish(true, false);
+    let mut crowd = JoinSet::new();
+    for number in 0..1024 {
+        let handler = Arc::clone(&handler);
+        let account = account("chat", &number.to_string());
+        crowd.spawn(async move {
+            while timeout(Duration::from_secs(30), handler.attempt(account)).await != Ok(true) {}
+        });
+    }
+    sleep(Duration::from_secs(1)).await;
+    drop(held);
+    timeout(Duration::from_secs(13 * 7), crowd.join_all())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]

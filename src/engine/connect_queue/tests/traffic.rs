@@ -1,0 +1,315 @@
+//! Hubs whose calls are quick, slow, failing or hanging share a handler that has unlimited workers.
+
+use std::ops::Range;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::time::{sleep_until, timeout_at};
+
+use super::*;
+
+/// The number of runs of each random test.
+const SEEDS: u64 = 10;
+/// The time after which a hanging call ends. The default is longer, and would make the tests slow.
+const TIMEOUT: Duration = Duration::from_secs(40);
+/// The pauses before the retries of a failed call.
+const RETRY_DELAY_SECONDS: [u64; 3] = [1, 3, 5];
+/// The time after which our clients give up an attempt. The first attempt of a renewal has less.
+const PATIENCE: Duration = Duration::from_secs(30);
+const RENEWAL_PATIENCE: Duration = Duration::from_secs(10);
+/// The time within which the clients of a hub with quick calls must get in.
+const QUICK_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the seeds of a random test. `ONCEWIRE_SEED` selects others.
+fn seeds() -> Range<u64> {
+    let first = std::env::var("ONCEWIRE_SEED").map_or(0, |seed| seed.parse().unwrap());
+    first..first + SEEDS
+}
+
+/// The clients of one hub, and how the handler treats their calls. Each client makes one attempt.
+#[derive(Debug, Clone, Default)]
+struct Hub {
+    /// The time in which clients arrive.
+    seconds: Range<u64>,
+    /// The clients that arrive together at the start of that time.
+    crowd: u64,
+    per_second: u64,
+    renewal_share: f64,
+    /// Each call takes a random time in this range.
+    call_ms: Range<u64>,
+    /// The share of the calls that end with the status 500.
+    failing_share: f64,
+    /// The share of the calls that never end.
+    hanging_share: f64,
+}
+
+impl Hub {
+    fn steady(seconds: Range<u64>, per_second: u64, call_ms: u64) -> Self {
+        Self {
+            seconds,
+            per_second,
+            call_ms: call_ms..call_ms + 1,
+            ..Self::default()
+        }
+    }
+
+    fn crowd(second: u64, crowd: u64, call_ms: u64) -> Self {
+        Self {
+            crowd,
+            ..Self::steady(second..second, 0, call_ms)
+        }
+    }
+
+    /// Returns a hub with enough failing, slow or hanging calls to fill all turns.
+    fn random_bad(random: &mut StdRng, end: u64) -> Self {
+        let start = random.random_range(0..end / 2);
+        let mut hub = Self::steady(start..end, 0, 20);
+        hub.crowd = [0, 0, 200][random.random_range(0..3)];
+        hub.renewal_share = [0.0, 0.5, 1.0][random.random_range(0..3)];
+        let turn_seconds;
+        match random.random_range(0..5) {
+            0 => {
+                hub.failing_share = 1.0;
+                // This is how long the pauses take.
+                turn_seconds = 9;
+            }
+            1 => {
+                hub.failing_share = 1.0;
+                hub.call_ms = 2000..8000;
+                turn_seconds = 20;
+            }
+            2 => {
+                turn_seconds = random.random_range(6..60);
+                hub.call_ms = 1000 * turn_seconds..1200 * turn_seconds;
+            }
+            3 => {
+                hub.hanging_share = 1.0;
+                turn_seconds = 30;
+            }
+            _ => {
+                hub.hanging_share = random.random_range(0.2..0.8);
+                turn_seconds = 15;
+            }
+        }
+        hub.per_second = 2 + CALLS_MAX as u64 / turn_seconds;
+        hub
+    }
+}
+
+struct Client {
+    account: Account,
+    kind: ConnectKind,
+    arrival: Instant,
+    call_time: Duration,
+    is_failing: bool,
+}
+
+impl Client {
+    fn random(random: &mut StdRng, hub: &Hub, account: Account, arrival: Instant) -> Self {
+        let mut client = Self {
+            account,
+            kind: ConnectKind::NewSession,
+            arrival,
+            call_time: Duration::from_millis(random.random_range(hub.call_ms.clone())),
+            is_failing: random.random_bool(hub.failing_share),
+        };
+        if random.random_bool(hub.renewal_share) {
+            client.kind = ConnectKind::Renewal;
+        }
+        if random.random_bool(hub.hanging_share) {
+            client.call_time = TIMEOUT;
+            client.is_failing = true;
+        }
+        client
+    }
+
+    /// Does what the gateway does for a client. Returns how long the client needed to get in, if it did.
+    async fn attempt(self, queue: Arc<ConnectQueue>) -> Option<Duration> {
+        sleep_until(self.arrival).await;
+        let leaves_at = match self.kind {
+            ConnectKind::Renewal => self.arrival + RENEWAL_PATIENCE,
+            ConnectKind::NewSession => self.arrival + PATIENCE,
+        };
+        let mut turn = queue.join(self.account, self.kind);
+        timeout_at(leaves_at, turn.wait()).await.ok()?;
+        sleep(self.call_time).await;
+        if self.is_failing {
+            for seconds in RETRY_DELAY_SECONDS {
+                let retry = turn.retry_after(Duration::from_secs(seconds));
+                turn = timeout_at(leaves_at, retry).await.ok()?;
+                sleep(self.call_time).await;
+            }
+        }
+        let has_left = Instant::now() > leaves_at;
+        turn.finish(!self.is_failing, has_left);
+        (!self.is_failing && !has_left).then(|| self.arrival.elapsed())
+    }
+}
+
+/// What the clients of one hub have experienced.
+#[derive(Debug, Default)]
+struct Outcome {
+    admitted: usize,
+    kept_out: usize,
+    longest_wait: Duration,
+}
+
+impl Outcome {
+    fn is_quick(&self) -> bool {
+        self.kept_out == 0 && self.longest_wait <= QUICK_WAIT_MAX
+    }
+}
+
+/// Runs the clients of all hubs until their last call has ended. Returns the outcome of each hub.
+async fn run(queue: &Arc<ConnectQueue>, random: &mut StdRng, hubs: &[Hub]) -> Vec<Outcome> {
+    let started_at = Instant::now();
+    let mut attempts = Vec::new();
+    for (index, hub) in hubs.iter().enumerate() {
+        let Range { start, end } = hub.seconds;
+        let mut arrivals_ms = vec![1000 * start; hub.crowd as usize];
+        for _ in 0..hub.per_second * (end - start) {
+            arrivals_ms.push(random.random_range(1000 * start..1000 * end));
+        }
+        let mut own = JoinSet::new();
+        for (number, arrival_ms) in arrivals_ms.into_iter().enumerate() {
+            let account = account(&format!("hub{index}"), &number.to_string());
+            let arrival = started_at + Duration::from_millis(arrival_ms);
+            let client = Client::random(random, hub, account, arrival);
+            own.spawn(client.attempt(Arc::clone(queue)));
+        }
+        attempts.push(own);
+    }
+    let mut outcomes = Vec::new();
+    for own in attempts {
+        let waits = own.join_all().await;
+        let admitted = waits.iter().flatten().count();
+        outcomes.push(Outcome {
+            admitted,
+            kept_out: waits.len() - admitted,
+            longest_wait: waits.into_iter().flatten().max().unwrap_or_default(),
+        });
+    }
+    assert_is_idle(queue);
+    outcomes
+}
+
+async fn outcomes_of(hubs: &[Hub]) -> Vec<Outcome> {
+    run(&new_queue(), &mut StdRng::seed_from_u64(0), hubs).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_failing_renewals_of_one_hub_keep_out_no_other_hub() {
+    // 600 clients each try to renew every 30 s.
+    let failing = Hub {
+        renewal_share: 1.0,
+        failing_share: 1.0,
+        ..Hub::steady(0..60, 20, 1)
+    };
+    let outcomes = outcomes_of(&[failing, Hub::steady(21..60, 5, 20)]).await;
+    assert_eq!(outcomes[1].admitted, 195);
+    // The handler is idle, so nobody needs to wait.
+    assert_eq!(outcomes[1].longest_wait, Duration::from_millis(20));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_hub_and_a_quick_hub_both_get_in() {
+    let outcomes = outcomes_of(&[Hub::steady(0..120, 10, 6000), Hub::steady(0..120, 1, 20)]).await;
+    assert!(outcomes.iter().all(Outcome::is_quick), "{outcomes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_quick_answer_does_not_make_a_slow_handler_look_overloaded() {
+    // The queue treats a 401 like any other answer.
+    let outcomes = outcomes_of(&[Hub::steady(0..30, 15, 6000), Hub::crowd(1, 1, 1)]).await;
+    assert_eq!(outcomes[0].admitted, 450);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_handler_recovers_from_a_crowd() {
+    // The first calls are faster, so the slow ones look as if they had queued.
+    let hubs = [
+        Hub::crowd(0, 10, 2000),
+        Hub::crowd(1, 300, 6000),
+        Hub::steady(1..90, 15, 6000),
+        Hub::steady(90..150, 15, 6000),
+    ];
+    let outcomes = outcomes_of(&hubs).await;
+    assert_eq!(outcomes[3].kept_out, 0, "{outcomes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn forty_hanging_hubs_keep_out_no_other_hub() {
+    let hanging = |second| Hub {
+        hanging_share: 1.0,
+        ..Hub::steady(second..110, 1, 20)
+    };
+    let mut hubs = vec![Hub::steady(30..40, 20, 200), Hub::steady(100..110, 20, 200)];
+    hubs.extend((0..40).map(|number| hanging(number / 2)));
+    let outcomes = outcomes_of(&hubs).await;
+    assert!(outcomes[..2].iter().all(Outcome::is_quick), "{outcomes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_is_kept_out_of_a_handler_that_needs_fewer_than_128_calls() {
+    for seed in seeds() {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let count = random.random_range(1..=4);
+        let mut hubs = Vec::new();
+        for _ in 0..count {
+            // On average, the hubs together need up to 90 calls at once.
+            let longest_ms = random.random_range(1000..22_000);
+            let shortest_ms = [1, longest_ms / 2, longest_ms - 1][random.random_range(0..3)];
+            let per_second = (180_000 / count / (shortest_ms + longest_ms)).min(15);
+            let start = random.random_range(0..30);
+            let mut hub = Hub::steady(start..90, per_second, 0);
+            hub.call_ms = shortest_ms..longest_ms;
+            if Duration::from_millis(longest_ms) < RENEWAL_PATIENCE {
+                hub.renewal_share = random.random();
+            }
+            hubs.push(hub);
+        }
+        hubs.push(Hub::steady(0..random.random_range(1..90), 5, 20));
+        let outcomes = run(&new_queue(), random, &hubs).await;
+        let kept_out: usize = outcomes.iter().map(|outcome| outcome.kept_out).sum();
+        assert_eq!(kept_out, 0, "seed {seed}: {hubs:?} {outcomes:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn quick_hubs_get_in_whether_other_hubs_fail_are_slow_or_hang() {
+    let mut full_runs = 0;
+    for seed in seeds() {
+        let random = &mut StdRng::seed_from_u64(seed);
+        // The longer runs outlast the timeout of the first hanging calls.
+        let end = random.random_range(30..90);
+        let mut hubs = Vec::new();
+        for _ in 0..3 {
+            let start = random.random_range(0..end - 20);
+            let per_second = random.random_range(1..=10);
+            let mut hub = Hub::steady(start..start + 20, per_second, 0);
+            hub.call_ms = 1..random.random_range(20..500);
+            hub.renewal_share = random.random();
+            hubs.push(hub);
+        }
+        for _ in 0..random.random_range(1..=8) {
+            hubs.push(Hub::random_bad(random, end));
+        }
+        let queue = new_queue();
+        let watch = async {
+            let mut is_full = false;
+            for _ in 0..end {
+                sleep(Duration::from_secs(1)).await;
+                is_full |= queue.calls.used() >= CALLS_MAX && queue.waiting.get() > 0;
+            }
+            is_full
+        };
+        let (outcomes, is_full) = tokio::join!(run(&queue, random, &hubs), watch);
+        let is_quick = outcomes[..3].iter().all(Outcome::is_quick);
+        assert!(is_quick, "seed {seed}: {hubs:?} {outcomes:?}");
+        full_runs += u64::from(is_full);
+    }
+    assert!(
+        2 * full_runs > SEEDS,
+        "only {full_runs} runs filled all turns"
+    );
+}
