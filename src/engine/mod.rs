@@ -102,7 +102,7 @@ use cluster::Node;
 use compactor::StorageMonitor;
 use erasure_requests::ErasureRequests;
 use fatal::FatalErrors;
-use hubs::HubRegistry;
+use hubs::{HubRegistry, ReplayLimit};
 use scanner::{ScanCounters, Scanner};
 use stats::{RecentRefusals, RecentSessionEnds};
 use subscriptions::Pulls;
@@ -159,6 +159,7 @@ pub(crate) struct EngineState {
     busy_readers: KeyedSemaphore<Lane>,
     /// Decodes the checkpoints of the hubs that start.
     restore_pool: BlockingPool,
+    replay_limit: ReplayLimit,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
     storage: Arc<StorageMonitor>,
@@ -234,6 +235,7 @@ impl Engine {
             hubs: Mutex::new(HubRegistry::new(&config)),
             erasures: Arc::default(),
             pulls: Pulls::new(&config),
+            replay_limit: ReplayLimit::new(config.message_memory_bytes_max),
             config,
             store,
             boot,

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::stream::{StreamExt, TryStreamExt};
 use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{BootId, Offset, PageId, Record, Time};
-use oncewire_protocol::wire::HubName;
+use oncewire_protocol::log::{Body, BootId, Offset, PageId, Record, Time, WebhookRecord};
+use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use super::{
     Bounds, Checkpoint, CheckpointChange, Log, LogHealth, Store, StoreError, StoreErrorCause, Tail,
@@ -31,6 +31,7 @@ pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     many_tails_see_the_same_order(&*factory().await).await;
     a_trimmed_offset_cannot_be_tailed(&*factory().await).await;
     trimming_past_the_end_never_reuses_offsets(&*factory().await).await;
+    a_log_knows_its_size_also_when_it_is_reopened(&*factory().await).await;
     hubs_have_separate_logs(&*factory().await).await;
     the_same_hub_has_the_same_log_and_epoch(&*factory().await).await;
     a_removed_hub_restarts_empty_and_its_old_log_handle_has_no_effect(&*factory().await).await;
@@ -242,6 +243,25 @@ async fn a_trimmed_offset_cannot_be_tailed(store: &dyn Store) {
         let error = log.tail(offsets[0]).next().await.unwrap().unwrap_err();
         assert_eq!(error.cause, StoreErrorCause::Trimmed { first: first.0 });
     }
+}
+
+async fn a_log_knows_its_size_also_when_it_is_reopened(store: &dyn Store) {
+    let log = open(store).await;
+    assert!(log.stored_bytes().await.unwrap() < 1_000);
+    let connection_ids = vec![ConnectionId::new(&"x".repeat(10_000))];
+    let large_record = Arc::new(Record {
+        body: Body::Webhook(WebhookRecord::Notified { connection_ids }),
+        ..Hub::booted_record(BootId(1), Time(0), false)
+    });
+    let half = vec![large_record; 5];
+    log.append(half.clone()).await.unwrap();
+    log.seal().await.unwrap();
+    log.append(half).await.unwrap();
+    drop(log);
+    let hub = HubName::new("chat").unwrap();
+    store.close_hub(&hub, Time(0)).await.unwrap();
+    let bytes = open(store).await.stored_bytes().await.unwrap();
+    assert!((100_000..110_000).contains(&bytes), "{bytes}");
 }
 
 async fn trimming_past_the_end_never_reuses_offsets(store: &dyn Store) {

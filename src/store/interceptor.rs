@@ -99,6 +99,10 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.log.bytes_max()
     }
 
+    fn stored_bytes(&self) -> BoxFuture<'static, Result<u64>> {
+        self.log.stored_bytes()
+    }
+
     fn is_shared(&self) -> bool {
         self.log.is_shared()
     }

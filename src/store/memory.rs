@@ -122,6 +122,12 @@ impl Log for MemoryLog {
         ready(Ok(Offset(self.state.lock().end()))).boxed()
     }
 
+    fn stored_bytes(&self) -> BoxFuture<'static, Result<u64>> {
+        let state = self.state.lock();
+        let sizes = state.records.iter().map(|record| record.encoded_bytes());
+        ready(Ok(sizes.sum::<usize>() as u64)).boxed()
+    }
+
     fn is_shared(&self) -> bool {
         false
     }

@@ -195,6 +195,9 @@ pub trait Log: Send + Sync + 'static {
     /// appended before this call.
     fn fetch_end(&self) -> BoxFuture<'static, Result<Offset, StoreError>>;
 
+    /// Returns the approximate size of all records that the log still has, in bytes. Reads no record.
+    fn stored_bytes(&self) -> BoxFuture<'static, Result<u64, StoreError>>;
+
     /// Returns true if other processes also append to this log.
     fn is_shared(&self) -> bool;
 

@@ -10,6 +10,7 @@ use oncewire_protocol::log::{BootId, LogEpoch, NodeCheckpoint, Offset, Time};
 use oncewire_protocol::session::{Account, HubId};
 use oncewire_protocol::wire::HubName;
 
+use super::replay_limit::ReplayPermit;
 use crate::engine::cluster::Node;
 use crate::engine::erasure::test_pass_times;
 use crate::engine::handle::HandleState;
@@ -53,7 +54,11 @@ impl Engine {
         let started_at = Instant::now();
         let log = self.open_log(name).await?;
         let empty_since = log.empty_since();
-        let hub = self.replay_with_retries(name, boot, &log).await?;
+        let log_bytes = log.stored_bytes().await?;
+        let permit = self.0.replay_limit.acquire(name, log_bytes).await;
+        let hub = self.replay_with_retries(name, boot, &log, &permit).await?;
+        // The remaining steps need little memory, and may wait long for other gateways or for the rules.
+        drop(permit);
         let handle = match &self.0.node {
             Some(node) => self.start_in_cluster(node, hub).await?,
             None => hub.start_alone().await?,
@@ -80,10 +85,11 @@ impl Engine {
         name: &HubName,
         boot: BootId,
         log: &Arc<dyn Log>,
+        permit: &ReplayPermit,
     ) -> Result<ReplayedHub, HubUnavailable> {
         let clock = self.0.clock.hub_clock(name);
         for attempt in 1..RESTORE_ATTEMPTS_MAX {
-            match self.replay(name, boot, log, &clock).await {
+            match self.replay(name, boot, log, &clock, permit).await {
                 Err(error) if log.is_shared() && may_be_stale_read(&error) => {
                     tracing::debug!(%error, "reading a hub's checkpoints again");
                     // A single failure is usually a race with the leader's trim. A repeated one suggests a
@@ -95,7 +101,7 @@ impl Engine {
                 outcome => return outcome,
             }
         }
-        self.replay(name, boot, log, &clock).await
+        self.replay(name, boot, log, &clock, permit).await
     }
 
     /// Restores a hub, spawns its task, and waits until that has folded the existing log.
@@ -105,6 +111,7 @@ impl Engine {
         boot: BootId,
         log: &Arc<dyn Log>,
         clock: &HubClock,
+        permit: &ReplayPermit,
     ) -> Result<ReplayedHub, HubUnavailable> {
         let mut limits = self.0.checkpoint_config;
         if log.is_shared() {
@@ -151,6 +158,7 @@ impl Engine {
         let end = log.fetch_end().await?;
         let mut task = HubTask::spawn(self, name, log, clock, restored, from..end);
         let summary = loop {
+            permit.report_progress();
             if let StartEvent::Replayed(summary) = task.next_start_event().await? {
                 break summary;
             }

@@ -44,12 +44,14 @@ mod failures;
 mod launch;
 mod lookup;
 mod open_hubs;
+mod replay_limit;
 mod restore;
 mod start;
 
 pub use capacity::TOO_MANY_HUBS_RETRY_SECONDS;
 pub use close::{HUBS_PER_SWEEP_MAX, HubRetention};
 pub use open_hubs::descriptor_limit;
+pub(super) use replay_limit::ReplayLimit;
 pub use restore::restore;
 #[cfg(test)]
 pub(super) use start::DEFERRED_STARTS_MAX;

@@ -39,6 +39,11 @@ pub(crate) struct HubReplay {
 }
 
 impl HubReplay {
+    /// Returns true if the hub has read all the offsets that it was to replay.
+    pub(crate) fn is_done(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
     /// Records that the hub has read its log up to and including `last`.
     pub(crate) fn advance_to(&mut self, last: Offset) {
         let next = self.remaining.end.min(last.0 + 1);

@@ -131,6 +131,8 @@ pub(super) struct Query {
 
 /// A step in the start of a hub, which its task reports to the task that launches it.
 pub(super) enum StartEvent {
+    /// More of the existing log has been read.
+    Replaying,
     /// The existing log is folded.
     Replayed(ReplaySummary),
     /// The fold has ignored this boot's `NodeStarted` record. Another one must be appended with this offset.
@@ -513,8 +515,11 @@ impl HubTask {
 
     /// Passes a run of records from the log to the driver.
     fn apply_records(&mut self, now: Time, run: RecordRun) {
-        if let Some((last, _)) = run.last() {
+        if let Some((last, _)) = run.last()
+            && !self.replay.is_done()
+        {
             self.replay.advance_to(*last);
+            self.report_start(StartEvent::Replaying);
         }
         // Records replayed during a start are old, and must not count as lag.
         if self.driver.hub().is_live() {

@@ -29,6 +29,7 @@ mod closed_hubs;
 mod commands;
 mod handler_calls;
 mod hubs;
+mod replays;
 mod restart;
 mod rules;
 mod stored_hubs;

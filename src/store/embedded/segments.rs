@@ -136,6 +136,19 @@ impl SegmentList {
         self.segments.lock().keys().copied().collect()
     }
 
+    /// Returns the total size of the sealed segments, in bytes. Skips a file that is missing or can't be opened, because a
+    /// read that needs the file reports that.
+    pub fn sealed_bytes(&self) -> u64 {
+        let mut sealed = self.bases();
+        sealed.pop_last();
+        let mut bytes = 0;
+        for base in sealed {
+            let file = self.disk.open_read_only(&path(&self.directory, base));
+            bytes += file.and_then(|file| file.len()).unwrap_or(0);
+        }
+        bytes
+    }
+
     /// Returns true if a read has found damage in the segment at `base`.
     pub fn is_damaged(&self, base: Offset) -> bool {
         self.segments

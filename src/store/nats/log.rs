@@ -211,6 +211,10 @@ impl Log for NatsLog {
         async move { task.await.map_err(transient)?.map_err(timeout_error)? }.boxed()
     }
 
+    fn stored_bytes(&self) -> BoxFuture<'static, Result<u64>> {
+        ready(Ok(self.fetcher.state.lock().stream_bytes)).boxed()
+    }
+
     fn is_shared(&self) -> bool {
         true
     }

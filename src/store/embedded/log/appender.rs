@@ -257,6 +257,11 @@ impl Appender {
         Ok(receiver)
     }
 
+    /// Returns the size of the active segment without its reserved space, in bytes.
+    pub fn active_bytes(&self) -> u64 {
+        self.state.lock().active.bytes
+    }
+
     /// Returns true if the active segment is large enough for a trim to seal it. See `QueueState::should_roll`.
     pub fn is_worth_sealing(&self) -> bool {
         let state = self.state.lock();

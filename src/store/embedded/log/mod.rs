@@ -207,6 +207,13 @@ impl Log for EmbeddedLog {
         ready(Ok(self.end())).boxed()
     }
 
+    fn stored_bytes(&self) -> BoxFuture<'static, Result<u64>> {
+        let segments = Arc::clone(&self.files().segments);
+        let active_bytes = self.appender.active_bytes();
+        let measure = move || Ok(segments.sealed_bytes() + active_bytes);
+        self.appender.queues.run_blocking(measure)
+    }
+
     fn is_shared(&self) -> bool {
         false
     }
