@@ -1,9 +1,11 @@
 //! A worker gets no job whose lease may have run out.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::join;
 use oncewire_client::wire::GroupName;
 use oncewire_client::{Builder, Client, Direction as FrameDirection, StreamOptions, Subscription};
 use oncewire_proxy::{Direction, LinkSpeed, SlowLink};
@@ -11,22 +13,31 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::subscriptions::{create, only_message, status_once};
-use super::support::{Hub, Setup, numbers, run};
+use super::support::{Hub, Setup, numbers, run, run_with};
 use crate::support::{Gateway, HUB, PausableStore, Token, signed_at, with_timeout};
 
 /// The frames that a client has sent and received.
 type Frames = watch::Receiver<Vec<Value>>;
 
-/// Connects a client, and makes it a worker of `jobs` with a credit of one.
-async fn start_worker(builder: Builder) -> (Subscription, Frames) {
+fn record_frames(builder: Builder) -> (Builder, Frames) {
     let (sender, frames) = watch::channel(Vec::new());
     let record = move |_: FrameDirection, frame: &[u8]| {
         sender.send_modify(|frames| frames.push(serde_json::from_slice(frame).unwrap()));
     };
-    let client = with_timeout(builder.on_frame(record).connect())
+    (builder.on_frame(record), frames)
+}
+
+/// Connects a client, and makes it a worker of `jobs` with a credit of one.
+async fn start_worker(builder: Builder) -> (Subscription, Frames) {
+    start_worker_with(builder, 1).await
+}
+
+async fn start_worker_with(builder: Builder, credit: u32) -> (Subscription, Frames) {
+    let (builder, frames) = record_frames(builder);
+    let client = with_timeout(builder.connect()).await.unwrap();
+    let jobs = with_timeout(client.subscribe("jobs", credit))
         .await
         .unwrap();
-    let jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
     (jobs, frames)
 }
 
@@ -260,5 +271,65 @@ fn a_job_whose_stream_is_aborted_leaves_a_dead_letter_with_the_reason() {
             only_message(hub, "dead").await["reason"],
             "the model is down"
         );
+    });
+}
+
+/// A rate of 5 a second with leases of 30 s, at ten times the speed.
+#[test]
+fn a_worker_with_80_jobs_under_a_rate_limit_renews_no_lease_behind_its_settlement() {
+    const CREDIT: u32 = 80;
+    const JOBS: u64 = 400;
+    run_with(Setup::Json, "messages_per_second = 50", async |hub| {
+        create(hub, json!({"ackWaitSeconds": 3, "outstandingMax": CREDIT})).await;
+        let job = json!({"group": "in", "dataType": "text", "data": "job"});
+        let batch = json!({"messages": vec![job; 100]}).to_string();
+        for _ in 0..JOBS / 100 {
+            hub.rest("POST", ":transaction", &batch).await;
+        }
+        let (mut jobs, frames) = start_worker_with(hub.builder(), CREDIT).await;
+        let worker = tokio::spawn(async move {
+            while let Ok(job) = jobs.next().await {
+                tokio::spawn(job.complete());
+            }
+        });
+        status_once(hub, |status| status["completed"] == JOBS).await;
+        worker.abort();
+
+        let frames = frames.borrow();
+        let mut settled = HashSet::new();
+        for frame in frames.iter() {
+            let delivery = frame["delivery"].as_str();
+            if frame["outcome"] == "complete" {
+                settled.insert(delivery);
+            } else if frame["outcome"] == "renew" {
+                assert!(!settled.contains(&delivery), "{frame}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_lease_is_renewed_while_backpressure_refuses_its_transaction() {
+    run(Setup::Json, async |hub| {
+        create(hub, json!({"ackWaitSeconds": 3})).await;
+        let full = json!({"groups": ["out"], "backlogMax": 1}).to_string();
+        hub.rest("PUT", "subscriptions/full", &full).await;
+        hub.publish("out", ["filler"]).await;
+        let (builder, mut frames) = record_frames(hub.builder());
+        let client = with_timeout(builder.connect()).await.unwrap();
+        let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
+        hub.publish("in", ["job"]).await;
+        let job = with_timeout(jobs.next()).await.unwrap();
+
+        let renewals = count(&frames.borrow(), "outcome", "renew") + 2;
+        let make_room = async {
+            let sent = frames.wait_for(|frames| count(frames, "outcome", "renew") >= renewals);
+            sent.await.unwrap();
+            hub.rest("PATCH", "subscriptions/full", r#"{"backlogMax": 2}"#)
+                .await;
+        };
+        let transaction = client.transaction().publish("out", "result").complete(&job);
+        let (outcome, ()) = with_timeout(join(transaction.commit(), make_room)).await;
+        outcome.unwrap();
     });
 }

@@ -86,10 +86,14 @@ impl Driver {
                 self.session.is_dirty = true;
             }
             ServerMessage::Control(Downstream::Ack {
-                ack_id, position, ..
+                ack_id,
+                position,
+                error,
+                ..
             }) => {
                 if let Some(outstanding) = self.session.outstanding.get_mut(ack_id) {
                     outstanding.position.clone_from(position);
+                    outstanding.was_refused |= error.is_some();
                 }
             }
             _ => {}

@@ -56,6 +56,8 @@ pub(super) struct Outstanding {
     pub submitted_at: Option<Moment>,
     /// The position and the rewind outcome in the request's latest ack.
     pub position: Option<Box<PositionFields>>,
+    /// True once the gateway has refused the request. Later requests may then be executed before its retry.
+    pub was_refused: bool,
     /// True if the application's state was saved with the request, and so counts on its being sent.
     pub has_state: bool,
 }
@@ -112,6 +114,7 @@ impl Session {
                     origin,
                     submitted_at: None,
                     position: None,
+                    was_refused: false,
                     has_state: state_ack_ids.contains(&ack_id),
                 };
                 outstanding.insert(ack_id, restored);
@@ -186,6 +189,7 @@ impl Session {
                 origin,
                 submitted_at: Some(Moment::now()),
                 position: None,
+                was_refused: false,
                 has_state: false,
             },
         );

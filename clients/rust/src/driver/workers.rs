@@ -4,7 +4,7 @@
 //! sends acks and jobs in the order of the log. A job that follows an ack on the same socket was thus granted after
 //! that request was submitted. A pong proves nothing, because a gateway that lags behind its log answers pings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use oncewire_common::client::ClientTime;
@@ -24,6 +24,9 @@ const RENEWALS_PER_LEASE: u32 = 3;
 /// A renewal does not wait for the ack of the one before, which may be behind other jobs on a slow link. This many
 /// keep a lease for four times its length.
 const UNANSWERED_RENEWALS_MAX: u32 = 9;
+
+/// The interval at which leases that are due check if their settlement has been refused, in milliseconds.
+const SETTLEMENT_CHECK_MS: u64 = 250;
 
 struct Worker {
     credit: Credit,
@@ -406,12 +409,7 @@ impl Workers {
         request: &Upstream,
         result: &Result<Ack, Error>,
     ) {
-        let settlements = match request {
-            Upstream::Settle { settle, .. } => std::slice::from_ref(settle),
-            Upstream::Transaction { settlements, .. } => settlements,
-            _ => return,
-        };
-        for Settle { delivery: id, .. } in settlements {
+        for Settle { delivery: id, .. } in settlements_of(request) {
             match result {
                 Ok(_) => {
                     if let Some(lease) = self.leases.remove(id) {
@@ -466,7 +464,7 @@ impl Workers {
     /// Does nothing before `next_deadline`. From then on:
     ///
     /// * releases each job that was sent to a `Subscription` which the application had already dropped;
-    /// * renews the leases that are due;
+    /// * renews the leases that are due, except behind their own settlement;
     /// * pauses each worker that has a late renewal;
     /// * forgets each job that no worker has claimed before its lease ran out.
     pub fn fire_timers(&mut self, session: &mut Session) {
@@ -474,7 +472,10 @@ impl Workers {
         if self.next_deadline.is_none_or(|deadline| now < deadline) {
             return;
         }
-        self.leases.retain(|_, lease| match lease.timer {
+        let settling = settling_deliveries(session);
+        // All leases check at the same moments, so that they need only one timer.
+        let next_check = ClientTime((now.0 + 1).next_multiple_of(SETTLEMENT_CHECK_MS));
+        self.leases.retain(|id, lease| match lease.timer {
             // The application dropped its `Subscription` before the job reached it.
             Timer::RenewAt(_) if lease.state.is_closed() => {
                 session.submit(
@@ -482,6 +483,10 @@ impl Workers {
                     Origin::Cleanup,
                 );
                 false
+            }
+            Timer::RenewAt(time) if time <= now && settling.contains(id) => {
+                lease.timer = Timer::RenewAt(next_check);
+                true
             }
             Timer::RenewAt(time) if time <= now => {
                 renew(session, lease);
@@ -550,6 +555,29 @@ fn unhindered_shares(
         .values()
         .filter(move |lease| lease.delivery.subscription == subscription)
         .map(|lease| lease.unhindered_share)
+}
+
+fn settlements_of(request: &Upstream) -> &[Settle] {
+    match request {
+        Upstream::Settle { settle, .. } => std::slice::from_ref(settle),
+        Upstream::Transaction { settlements, .. } => settlements,
+        _ => &[],
+    }
+}
+
+/// Returns the ids of the deliveries whose settlement the gateway would execute before a new renewal. It would refuse
+/// that renewal, but count it against the rate limit. Only a settlement that has been refused, as by backpressure, lets
+/// renewals pass and needs them.
+fn settling_deliveries(session: &Session) -> BTreeSet<String> {
+    let mut ids = BTreeSet::new();
+    for outstanding in session.outstanding.values() {
+        for settle in settlements_of(&outstanding.request) {
+            if settle.outcome != Outcome::Renew && !outstanding.was_refused {
+                ids.insert(settle.delivery.clone());
+            }
+        }
+    }
+    ids
 }
 
 /// Returns the time since `moment`, in leases of `duration`.
