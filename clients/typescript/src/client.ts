@@ -422,7 +422,7 @@ export class OncewireClient {
     const { draft, transaction } = newDraft(this.#subscriptions);
     const building = build(transaction);
     if (isThenable(building)) await building;
-    return commit(draft, options.state, this.#inbox, this.#request.bind(this));
+    return commit(draft, options.state, this.#inbox, this.#submit.bind(this));
   }
 
   /**
@@ -560,8 +560,12 @@ export class OncewireClient {
   }
 
   #request(frame: Upstream, options?: SubmitOptions): Promise<Response> {
+    return this.#submit(frame, options).result.promise;
+  }
+
+  #submit(frame: Upstream, options?: SubmitOptions): Request {
     this.#checkRunning();
-    return this.#requests.submit(frame, options).result.promise;
+    return this.#requests.submit(frame, options);
   }
 
   /** Sends a frame that is not worth repeating. */

@@ -4,9 +4,9 @@ import { ignore } from "./base/async.js";
 import { OutcomeUnknownError } from "./base/errors.js";
 import type { Inbox, Message } from "./groups/inbox.js";
 import type { PublishResult, Transaction } from "./options.js";
-import type { SubmitOptions } from "./requests/request.js";
+import type { Request, SubmitOptions } from "./requests/request.js";
 import { publishResult, toPublish } from "./translator.js";
-import type { Response, Upstream } from "./wire/frames.js";
+import type { Upstream } from "./wire/frames.js";
 import type { AbandonOptions, Job, Lease } from "./workers/lease.js";
 import type { Subscriptions } from "./workers/subscriptions.js";
 
@@ -55,12 +55,12 @@ export function newDraft(subscriptions: Subscriptions): {
   return { draft, transaction };
 }
 
-/** Sends a draft with `request`, once all messages before its input are processed. */
+/** Sends a draft with `submit`, once all messages before its input are processed. */
 export async function commit(
   { frame, leases, message }: Draft,
   state: unknown,
   inbox: Inbox,
-  request: (frame: Upstream, options: SubmitOptions) => Promise<Response>,
+  submit: (frame: Upstream, options: SubmitOptions) => Request,
 ): Promise<PublishResult> {
   if (message && frame.messages.length + frame.settle.length === 0) {
     await message.processed({ state });
@@ -74,15 +74,15 @@ export async function commit(
     // The gateway can't acknowledge the input of a lost session. The request is
     // stored with the input's watermark, so the client skips the input instead.
     if (input && inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
-    const response = request(frame, {
+    const request = submit(frame, {
       state,
       input: message && { group: message.group, watermark: message.watermark },
       isUrgent: leases.length > 0,
     });
     for (const [index, { outcome }] of frame.settle.entries()) {
-      leases[index]?.settleBy(response, outcome).catch(ignore);
+      leases[index]?.settleBy(request, outcome).catch(ignore);
     }
-    return publishResult(await response);
+    return publishResult(await request.result.promise);
   } catch (error) {
     // A second attempt could double the effect.
     if (message && error instanceof OutcomeUnknownError) {

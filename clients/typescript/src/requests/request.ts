@@ -85,6 +85,11 @@ export interface Request extends SubmitOptions {
   hasState?: boolean;
   /** True for a plain publish once a later one has taken effect. */
   isOvertaken?: boolean;
+  /**
+   * True once it was refused for now, or had to wait for another request. Later
+   * requests may then be executed before it.
+   */
+  wasHeldBack?: boolean;
   /** The ticks since it was sent on this socket. */
   age: number;
 }

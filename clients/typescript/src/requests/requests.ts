@@ -344,6 +344,7 @@ export class Requests {
    */
   retry(request: Request): void {
     request.phase = "refused";
+    request.wasHeldBack = true;
     this.#retryTimer ??= setTimeout(() => {
       this.#retryTimer = undefined;
       for (const one of this.#outstanding) {
@@ -752,7 +753,9 @@ export class Requests {
     // Fixing a time to live takes a write, which later requests must not pass.
     let isBehindWrite = false;
     for (const request of [...this.#outstanding]) {
-      if (!this.#isAttached || order.holds(request)) {
+      const isHeld = this.#isAttached && order.holds(request);
+      if (isHeld && !isInFlight(request)) request.wasHeldBack = true;
+      if (!this.#isAttached || isHeld) {
         this.#resumeCountdown(request);
         continue;
       }

@@ -11,7 +11,7 @@ import { abortWith, fromUtf8, toUtf8 } from "../base/host.js";
 import type { Envelope } from "../groups/inbox.js";
 import type { Request } from "../requests/request.js";
 import type { Requests } from "../requests/requests.js";
-import type { MessageFrame, Response, Settlement } from "../wire/frames.js";
+import type { MessageFrame, Settlement } from "../wire/frames.js";
 import { LeaseTiming } from "./lease_timing.js";
 
 const REASON_BYTES_MAX = 1_024;
@@ -137,7 +137,8 @@ interface LeaseOwner {
  *                     settleBy
  * ```
  *
- * The lease is renewed in those three states. It leaves them for one of these:
+ * The lease is renewed in those three states, but not behind its own settlement.
+ * It leaves them for one of these:
  *
  * - `ended`: its settlement has an answer, the gateway has taken it away, or
  *   the loop or the client has stopped.
@@ -175,6 +176,7 @@ export class Lease {
   #renewUntil = 0;
   /** The answer to the latest settlement, unless a handler has got a refusal. */
   #settlement: Promise<void> | undefined;
+  #settlingRequest: Request | undefined;
   #isGivenBack = false;
   #hasReported = false;
   #hasReason = false;
@@ -194,11 +196,11 @@ export class Lease {
       outcome: Settlement["outcome"],
       options?: AbandonOptions,
     ) => {
-      const { result } = requests.submit(
+      const request = requests.submit(
         { type: "settle", ...this.settlement(outcome, options) },
         { isUrgent: true },
       );
-      await this.settleBy(result.promise, outcome);
+      await this.settleBy(request, outcome);
     };
     this.job = {
       ...envelope,
@@ -303,20 +305,15 @@ export class Lease {
     this.#renewUntil = performance.now() + this.#renewForMs;
   }
 
-  /**
-   * Follows the request that settles this lease. Renewals go on meanwhile,
-   * because backpressure can hold up a transaction.
-   */
-  settleBy(
-    response: Promise<Response>,
-    outcome: Settlement["outcome"],
-  ): Promise<void> {
+  /** Follows the request that settles this lease. */
+  settleBy(request: Request, outcome: Settlement["outcome"]): Promise<void> {
     if (outcome !== "complete" && !this.job.signal.aborted) {
       this.#isGivenBack = true;
     }
     if (this.isOpen) this.#state = "settling";
     this.#finished.resolve();
-    this.#settlement = response.then(
+    this.#settlingRequest = request;
+    this.#settlement = request.result.promise.then(
       () => this.end(),
       (error) => {
         this.#onSettlementFailed(error);
@@ -441,6 +438,15 @@ export class Lease {
     return this.isOpen || this.#state === "settling";
   }
 
+  /**
+   * True if the gateway would execute a renewal after the settlement. It would
+   * refuse that renewal, but count it against the rate limit. Only a settlement
+   * that is held back, as by backpressure, lets renewals pass and needs them.
+   */
+  get #isSettlementAhead(): boolean {
+    return this.#state === "settling" && !this.#settlingRequest?.wasHeldBack;
+  }
+
   #onSettlementFailed(error: unknown): void {
     const isRefused = error instanceof RefusedError && !isStale(error);
     if (isRefused) this.#isGivenBack = false;
@@ -515,7 +521,7 @@ export class Lease {
 
   #onRenewalDue(): void {
     if (performance.now() < this.#renewUntil) {
-      void this.#addRenewal();
+      if (!this.#isSettlementAhead) void this.#addRenewal();
     } else if (!this.holder) {
       // No handler has started this job, because an earlier one hangs. Give it
       // back, so that it loses no attempt.
