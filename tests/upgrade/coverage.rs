@@ -19,19 +19,17 @@ use oncewire_protocol::log::{
 };
 use oncewire_protocol::wire::HubName;
 
-use super::HUBS;
 use super::storage::{Backend, Storage};
+use super::{HUBS, emptied};
 use crate::support::with_timeout;
 
 /// The kinds that neither store has.
 const ABSENT_KINDS: &[&str] = &[
     // NATS deletes it after an hour by its own clock, and a gateway reads none from before its start.
     "Heartbeat",
-    // The erasure that follows it trims it from the log.
-    "Emptied",
 ];
-/// The kinds that only a cluster writes.
-const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Resigned"];
+/// The kinds that only a cluster writes or keeps. On disk, the erasure that follows `Emptied` trims it from the log.
+const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Resigned", "Emptied"];
 /// The kinds that only a single gateway writes.
 const LOCAL_KINDS: &[&str] = &["Booted"];
 
@@ -128,7 +126,8 @@ pub struct Contents {
 impl Contents {
     /// Reads a store that no gateway uses, without changing it.
     pub async fn add(&mut self, storage: &Storage) {
-        let hubs = HUBS.map(|hub| HubName::new(hub).unwrap());
+        let names = HUBS.into_iter().chain([emptied::HUB]);
+        let hubs = Vec::from_iter(names.map(|hub| HubName::new(hub).unwrap()));
         if storage.backend() == Backend::Disk {
             let store = OfflineStore::open(&storage.files()).unwrap();
             for hub in &hubs {

@@ -5,6 +5,7 @@
 //!
 //! Each store has two hubs with the same story, which `prelude.rs` and `writer.rs` tell and `reader.rs` continues. The hub
 //! `logged` has it as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
+//! A third hub has been emptied: see `emptied.rs`.
 //!
 //! | User | Leaves |
 //! |---|---|
@@ -22,6 +23,7 @@
 
 mod application;
 mod coverage;
+mod emptied;
 mod handler;
 mod prelude;
 mod reader;
@@ -51,6 +53,9 @@ async fn go_on_from_each_release(backend: Backend) {
             let application = application::Application::new(gateway.address, hub, notes.stopped_at);
             reader::read(&application, &notes.hubs[hub], &handler).await;
         }
+        let hub = emptied::HUB;
+        let application = application::Application::new(gateway.address, hub, notes.stopped_at);
+        emptied::read(&application, &notes.hubs[hub]).await;
         gateway.stop().await;
     }
     contents.expect_complete(backend);

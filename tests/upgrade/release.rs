@@ -10,6 +10,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::storage::Backend;
+use crate::support::Socket;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/releases");
 /// Lists each file of each release, in the format of `sha256sum`.
@@ -47,6 +48,14 @@ pub struct HubNotes {
     pub revoked_token_time: i64,
     /// The log's first epoch. On disk, a restore has ended it.
     pub first_epoch: String,
+}
+
+impl HubNotes {
+    pub fn add_session(&mut self, user: &str, socket: &Socket) {
+        let identity = socket.identity();
+        let session = (identity.connection_id, identity.reconnection_token);
+        self.sessions.insert(user.to_owned(), session);
+    }
 }
 
 /// The files of one version.

@@ -9,7 +9,7 @@ use super::application::*;
 use super::handler::{CUSTOM_SUBPROTOCOL, Handler};
 use super::release::{HubNotes, Notes, Release};
 use super::storage::{Backend, Storage};
-use super::{CHECKPOINTED, HUBS, prelude};
+use super::{CHECKPOINTED, HUBS, emptied, prelude};
 use crate::cluster::nodes::Node;
 use crate::support::*;
 
@@ -35,6 +35,7 @@ pub async fn write(backend: Backend, release: &Release) {
         .await
         .into_iter();
     let gateway = start("first").await;
+    let emptied_notes = emptied::write(&gateway).await;
     let mut stories = HUBS.map(|hub| Story {
         application: application(&gateway, hub),
         notes: notes.next().unwrap(),
@@ -62,10 +63,11 @@ pub async fn write(backend: Backend, release: &Release) {
     gateway.stop().await;
 
     let hubs = stories.map(|story| (story.application.hub.to_owned(), story.notes));
-    let notes = Notes {
+    let mut notes = Notes {
         stopped_at: now_unix_seconds() + 1,
         hubs: BTreeMap::from(hubs),
     };
+    notes.hubs.insert(emptied::HUB.to_owned(), emptied_notes);
     release.save_notes(backend, &notes);
     storage.pack(&release.archive(backend)).await;
 }
@@ -138,14 +140,8 @@ impl Story {
 
     async fn open(&mut self, user: &str, token: Token) -> Socket {
         let socket = self.application.open(token).await;
-        self.note_session(user, &socket);
+        self.notes.add_session(user, &socket);
         socket
-    }
-
-    fn note_session(&mut self, user: &str, socket: &Socket) {
-        let identity = socket.identity();
-        let session = (identity.connection_id, identity.reconnection_token);
-        self.notes.sessions.insert(user.to_owned(), session);
     }
 
     /// Sends a request without a body.
@@ -263,7 +259,7 @@ impl Story {
         // It expires while the courier's ack ids age.
         let token = Token::user("tom").claim("exp", json!(now_unix_seconds() + 60));
         let tom = self.application.handshake().session(RELIABLE, &token).await;
-        self.note_session("tom", &tom);
+        self.notes.add_session("tom", &tom);
         tom.cut();
     }
 
@@ -493,7 +489,7 @@ impl Story {
             let connector = connector.extended();
             let mut socket = connector.open().await.unwrap();
             socket.read_connected().await;
-            self.note_session(user, &socket);
+            self.notes.add_session(user, &socket);
             for ack_id in [1, 2, 4] {
                 socket.request_ok(courier_publish(ack_id)).await;
             }
@@ -515,7 +511,7 @@ impl Story {
         let connector = connector.query("oncewire_client", UNAS_CLIENT);
         let mut una = connector.open().await.unwrap();
         una.read_connected().await;
-        self.note_session("una", &una);
+        self.notes.add_session("una", &una);
         assert_eq!(outcome(&mut una, courier_publish(1)).await, "Forbidden");
         una.request_ok(json!({
             "type": "sendToGroup", "group": "diary.una", "noEcho": true, "ackId": 2, "dataType": "text", "data": "own",
