@@ -1,15 +1,22 @@
-//! Limits the `connect` calls of one configured event handler. The other clients wait here, where they cost the handler
-//! nothing when they give up. A call that the handler has received can't be taken back.
+//! Keeps a crowd of clients from overloading an event handler with `connect` calls, for example after an outage.
 //!
-//! * Order: the hub with the fewest calls goes first, as in fair queuing. Within a hub, renewals go first, then the account
-//!   with the fewest calls, and then the newest client, because the oldest is always about to give up.
-//! * Limit: a handler gets 128 calls at once. The [`Controller`] lowers that limit while the handler is overloaded.
-//! * Reserve: slow calls may mean an overloaded handler or a few broken hubs, and only another hub's call can tell which.
-//!   So hubs then get turns beyond the limit, as in TCP's slow start. A hub begins with one turn, each quick answer earns
-//!   two, and any other call earns none. If the reserve's calls are slow too, the controller shrinks the reserve.
-//! * Probes: if no turn comes free, an account with few calls may exceed the limit as far as the rule of a [`Pool`] allows.
-//!   If all calls hang, one more is made from time to time. Once the handler answers again, the older calls no longer
-//!   count. Otherwise a handler that has dropped its calls would get no new one until they time out.
+//! A client needs a *turn* to call the handler, and each configured handler has 128 turns. Usually one is free, and the call
+//! begins at once. Otherwise the client waits here, where it costs the handler nothing if it gives up. A call that the handler
+//! has received can't be taken back. While the handler is overloaded, the [`Controller`] lowers the *limit* of 128.
+//!
+//! A free turn goes to the hub with the fewest calls, as in fair queuing. Within a hub, renewals go first, then the account
+//! with the fewest calls, and then the newest client, because the oldest is always about to give up.
+//!
+//! Slow or hanging calls can hold all turns. So there are two ways to get a turn beyond the limit:
+//!
+//! * The *reserve* has up to 64 turns, and keeps a broken hub from locking out the others. Slow calls may mean an overloaded
+//!   handler or a few broken hubs, and only another hub's call can tell which. So the reserve opens while the limit is
+//!   lowered, or a call in flight is 3 s old. As in TCP's slow start, a hub begins with one call, and each answer within 3 s
+//!   earns the hub two more. A slower call earns none. If the reserve's calls are slow too, the controller shrinks the reserve.
+//! * A *probe* is a call that is allowed because no turn has come free for 3 s. An account with few calls may then exceed the
+//!   limit as far as the rule of a [`Pool`] allows. If the handler has answered nothing for 10 s, any waiter may make a probe,
+//!   one every 3 s. Once the handler answers again, the older calls no longer count. Otherwise a handler that has dropped
+//!   its calls would get no new one until they time out.
 
 mod controller;
 
@@ -45,13 +52,13 @@ struct State {
     hubs: BTreeMap<HubId, HubState>,
     /// The hubs that have a waiter, in the order in which they are served.
     ranking: BTreeMap<HubRank, HubId>,
-    /// The hubs of `ranking` whose window has room.
+    /// The hubs of `ranking` that may use the reserve, because they have fewer calls than their `window`.
     reserve_ranking: BTreeMap<HubRank, HubId>,
     /// The arrival number of the newest client.
     last_number: u64,
     /// The calls that count towards the limit, apart from those in `reserve`, each with the time of its turn.
     regular: BTreeMap<Ticket, Instant>,
-    /// The calls of the reserve, which count towards both limits.
+    /// The calls of the reserve. They count towards the reserve's size, and also towards the limit.
     reserve: BTreeSet<Ticket>,
     controller: Controller,
     /// The time at which a waiter last got a turn within the limit.
@@ -68,7 +75,7 @@ struct HubState {
     ranking: BTreeMap<AccountRank, Account>,
     /// The number of calls in flight.
     calls: usize,
-    /// The hub may use the reserve while it has fewer calls than this. Each call that ends sets it anew.
+    /// The hub may use the reserve while it has fewer calls than this. It starts at 1, and `ConnectTurn::finish` sets it.
     window: usize,
 }
 
@@ -163,7 +170,7 @@ impl State {
     /// Returns the waiter that gets a turn from the reserve now, if any.
     fn next_in_reserve(&self) -> Option<(Account, Ticket)> {
         let (&(calls, _), hub) = self.reserve_ranking.first_key_value()?;
-        // A hub's next calls may hang, so it must leave as many turns free as it has calls.
+        // A hub's next calls may hang, so the hub must leave as many turns free as it has calls: it gets at most 32 of 64.
         if self.reserve.len() + calls >= self.controller.reserve.calls() {
             return None;
         }
@@ -324,7 +331,7 @@ pub struct ConnectTurn {
     memory: Option<Charge>,
     joined_at: Instant,
     started_at: Instant,
-    /// True if the call began while the handler had no load.
+    /// The value of [`Controller::is_unloaded`] when the call began.
     is_unloaded: bool,
 }
 
@@ -382,7 +389,7 @@ impl ConnectTurn {
             return;
         }
         if let Some(hub) = state.hubs.get_mut(&self.account.hub) {
-            // `calls` still includes this call, so two calls may follow it.
+            // `calls` still includes this call. So if a hub's only call was quick, the hub may now make two.
             hub.window = if call.is_quick() { hub.calls + 1 } else { 0 };
         }
         if state.reserve.contains(&self.ticket) {

@@ -1,11 +1,20 @@
-//! Adapts the limits on `connect` calls to the handler's load, by additive increase and additive decrease (AIAD).
+//! Finds out how many `connect` calls a handler can take at once. The limit stays at 128 for a healthy handler, falls
+//! while the handler is overloaded, and rises again afterwards.
 //!
-//! A bad call lowers its limit by one, and every second good call raises it by one. For example, 30 bad and 30 good calls
-//! turn 100 into 85. So the limit settles where two thirds of the calls are good, however slow the handler is.
+//! The algorithm is additive increase and additive decrease (AIAD). A bad call lowers the limit by one, and every second good
+//! call raises it by one. For example, 30 bad and 30 good calls turn 100 into 85. So the limit settles where two thirds of
+//! the calls are good, however slow the handler is. A call is bad if it is not *brief* (under 1 s), and:
 //!
-//! As in TCP Vegas, a call has queued in the handler if it took much longer than the fastest call. We differ in two ways,
-//! because calls are not alike. Brief calls are left out, or one quick 401 would make all others look as if they had queued.
-//! And if calls are slow even at the lowest limit, their time replaces that of the fastest.
+//! * the handler has neither accepted nor refused the client; or
+//! * the call has *queued* in the handler and taken over 5 s, while other clients wait in the gateway; or
+//! * the client has left, unless the call has not queued and the client had already waited long in the gateway.
+//!
+//! As in TCP Vegas, a call has queued if it took much longer than the fastest call. If the fastest took 6 s, that means over
+//! 9 s. We differ from Vegas in two ways, because calls are not alike. A brief call is never taken as the fastest, or one quick
+//! 401 would make all other calls look as if they had queued. And if calls are slow even at the lowest limit, load is not the
+//! cause, so their time replaces that of the fastest.
+//!
+//! The size of the queue's reserve follows the same algorithm. There, a call is good if its client gets an answer within 3 s.
 
 use std::time::Duration;
 
@@ -35,6 +44,7 @@ pub(super) struct EndedCall {
 }
 
 impl EndedCall {
+    /// Returns true if no client has got an answer from the call.
     pub(super) fn is_in_vain(&self) -> bool {
         !self.is_answered || self.has_client_left
     }
@@ -51,7 +61,7 @@ pub(super) struct Controller {
     times: ConnectTimes,
     /// The shortest answer time, apart from those of brief calls.
     fastest: Option<Duration>,
-    /// The longest answer time of a call that began without load.
+    /// The longest answer time of a call that began while `is_unloaded` was true.
     unloaded_time: Duration,
     /// The time until which the handler may still work on calls that have timed out.
     backlog_until: Instant,
@@ -69,7 +79,8 @@ impl Controller {
         }
     }
 
-    /// Returns true if the handler's load is as low as this controller can make it.
+    /// Returns true if the handler's load is as low as this controller can make it: the limit is at its lowest, and the
+    /// handler has had time to finish the calls that timed out.
     pub(super) fn is_unloaded(&self) -> bool {
         self.limit.calls() == CALLS_MIN && Instant::now() >= self.backlog_until
     }
@@ -103,7 +114,7 @@ impl Controller {
             }
             return;
         }
-        // The handler may just have become slower, so useful calls must never be the reason that clients begin to wait.
+        // The handler may just have become slower. So a useful call lowers the limit only if clients already wait.
         if has_queued && call.duration > self.times.slow_call && is_crowded {
             self.limit.lower();
         } else {
@@ -123,7 +134,7 @@ impl Controller {
 
 /// A number of calls between [`CALLS_MIN`] and a maximum.
 pub(super) struct Limit {
-    /// Twice the limit.
+    /// Twice the limit, so that a good call can add half a call.
     halves: usize,
     calls_max: usize,
 }

@@ -1,8 +1,9 @@
 //! Limits the total size of the logs that starting hubs replay at once (R9).
 //!
 //! For a moment, a replay may hold all the messages that it reads, because a message stays in the outboxes until the
-//! replay reaches its ack floor. Hubs that were busy one after the other would otherwise need that memory all at once
-//! after a crash, and a gateway that is killed for lack of memory would be killed again at every start.
+//! replay reaches the record that acknowledges it. Suppose that 18 hubs have each carried 20 MB, one hub after the other.
+//! Without a limit, their replays after a crash would need 360 MB at once. A gateway that is killed for lack of that memory
+//! would be killed again at every start.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use oncewire_protocol::wire::HubName;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
-/// The size of the largest small log, in bytes. An idle hub trims a larger log, unless it has to keep the records.
+/// A log of up to this many bytes counts as small. An idle hub trims a larger log, unless it has to keep the records.
 const SMALL_LOG_BYTES_MAX: u64 = 1 << 20;
 /// The total size of the small logs that are replayed at once, in bytes.
 const SMALL_LOGS_BYTES_MAX: u32 = 8 << 20;

@@ -58,8 +58,8 @@ pub(super) const ITERATION_INPUTS_MAX: usize = 256;
 const LONG_ITERATION_MS: u64 = 2;
 /// How often a busy hub looks for a jump of the wall clock, in milliseconds. An idle one looks when it wakes up.
 const CLOCK_OFFSET_PERIOD_MS: u64 = 1_000;
-/// The minimum time between two warnings that a hub's history is full. A history can stay full for months, so a
-/// `LogThrottle` would warn only once in a busy hub, and for each message in a quiet one.
+/// The minimum time between two warnings that a hub's history is full. A `LogThrottle` does not fit, because
+/// a history can stay full for months. It would warn only once in a busy hub, and for each message in a quiet one.
 const HISTORY_WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// The sending side of a hub's inbox. The hub ends when all senders are dropped.

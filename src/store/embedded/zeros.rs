@@ -1,8 +1,8 @@
 //! Writes zeros ahead of a file's frames, as PostgreSQL does with the segments of its write-ahead log.
 //!
 //! The first write to a preallocated block changes the file's metadata, so on ext4 its sync also commits the file system's
-//! journal. That takes about three writes to the device instead of one. With zeros ahead, one sync in 128 pays for that if
-//! frames have 2 KiB, and not every second one.
+//! journal. That takes about three writes to the device instead of one. With frames of 2 KiB, every second sync would reach
+//! a new block of 4 KiB, and be that slow. With 256 KiB of zeros ahead, only one sync in 128 is slow.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use super::space::SpaceTracker;
 
 /// The most zeros that are written at a time, in bytes.
 const ZEROS_BYTES_MAX: u64 = 256 * 1024;
-/// A frame of this size gets no zeros. Too few such frames would share them to pay for writing each block twice.
+/// No zeros follow a frame of at least this size. They would speed up too few syncs to be worth writing each block twice.
 const LARGE_FRAME_BYTES: usize = 64 * 1024;
 
 /// Tracks how far the blocks of one file have been written.
@@ -23,7 +23,7 @@ pub struct ZerosAhead {
 }
 
 impl ZerosAhead {
-    /// Writes zeros to the start of `unused`, the reserved space after `frame`, if that frame has used up the earlier ones.
+    /// Writes zeros to the start of `unused`, the reserved space after `frame`, if that frame has used up the earlier zeros.
     /// Call it just before the frame's sync.
     pub fn refill(
         &mut self,

@@ -25,7 +25,8 @@ const RENEWALS_PER_LEASE: u32 = 3;
 /// keep a lease for four times its length.
 const UNANSWERED_RENEWALS_MAX: u32 = 9;
 
-/// The interval at which leases that are due check if their settlement has been refused, in milliseconds.
+/// A lease is not renewed while its settlement is under way. This is the interval at which such a lease checks if the
+/// gateway has refused the settlement, so that renewals must resume, in milliseconds.
 const SETTLEMENT_CHECK_MS: u64 = 250;
 
 struct Worker {
@@ -464,7 +465,7 @@ impl Workers {
     /// Does nothing before `next_deadline`. From then on:
     ///
     /// * releases each job that was sent to a `Subscription` which the application had already dropped;
-    /// * renews the leases that are due, except behind their own settlement;
+    /// * renews the leases that are due, unless their settlement is under way (see `settling_deliveries`);
     /// * pauses each worker that has a late renewal;
     /// * forgets each job that no worker has claimed before its lease ran out.
     pub fn fire_timers(&mut self, session: &mut Session) {

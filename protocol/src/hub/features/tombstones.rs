@@ -212,8 +212,8 @@ impl Tombstones {
         }
     }
 
-    /// Drops the tombstones that have expired by the fold's `time`. A chunk whose checkpoint already includes the record
-    /// has none of those.
+    /// Drops the tombstones that have expired by the fold's `time`. This is safe in a replay: if a chunk's checkpoint
+    /// already includes the current record, the chunk has no such tombstones left.
     #[inline]
     fn drop_expired(&mut self, time: Time) {
         while let Some(&(expiry, chunk)) = self.expiry_queue.first()

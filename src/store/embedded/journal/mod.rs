@@ -83,7 +83,7 @@ struct JournalFile {
     is_recycling: bool,
     /// False while the file is known to have no bytes of any frame.
     has_frame_bytes: bool,
-    /// It outlasts the writer, because the blocks of a recycled file need no zeros again.
+    /// Used instead of the writer's own, because recycling replaces the writer, but the blocks need no zeros again.
     zeros: ZerosAhead,
     /// The segments that have batches in the file, by the address of their syncer.
     segments: HashMap<usize, Arc<Syncer>>,
@@ -184,7 +184,8 @@ impl Journal {
         false
     }
 
-    /// Writes and syncs a frame. Returns false if the file is full and can't grow. After that or an error, the file takes no more.
+    /// Writes and syncs a frame. Returns false if the file is full and can't grow. After that or an error, the file takes no
+    /// frames until it is recycled.
     fn append(&self, file: &mut JournalFile, buffer: &mut FrameBuffer) -> Result<bool> {
         let Some(mut writer) = file.writer.take() else {
             return Ok(false);
@@ -227,7 +228,8 @@ impl Journal {
         self.empty_once_after(Instant::now());
     }
 
-    /// Like [`Journal::empty`], unless another emptying has begun after `time`. So hubs that wait together share one.
+    /// Like [`Journal::empty`], but does nothing if another emptying has begun after `time`. So if several hubs wait at
+    /// once, the journal is emptied once for all of them.
     pub fn empty_once_after(&self, time: Instant) {
         let mut emptied_at = self.emptied_at.lock();
         if emptied_at.is_some_and(|emptied_at| emptied_at > time) {

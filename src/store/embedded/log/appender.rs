@@ -605,7 +605,7 @@ impl Commit {
 
     /// Syncs the segment, and completes or fails the commit.
     pub fn sync(mut self) {
-        // Only here do zeros pay off. Other commits don't wait for a sync of their segment.
+        // Zeros speed up only a sync of the segment, so commits that don't wait for such a sync write none.
         let space = &self.turn.log.files.space;
         if let Some(active) = &mut *self.turn.log.active.lock() {
             active.writer.write_zeros_ahead(&self.frame, space);

@@ -75,7 +75,8 @@ impl Usage {
         let (publisher, publisher_bytes) = self.by_publisher.largest(())?;
         let (mut group, mut group_bytes) = self.by_group.largest(())?;
         if group_bytes <= publisher_bytes {
-            // A publisher that floods must not cost a smaller group of other publishers anything.
+            // The largest publisher is at least as large as any group, so look only at that publisher's messages. Otherwise
+            // its flood could push out a smaller group of other publishers.
             (group, group_bytes) = self.by_publisher_and_group.largest(publisher)?;
         }
 
@@ -93,8 +94,8 @@ impl Usage {
         self.group_of_oldest(None, pages)
     }
 
-    /// Returns the group that has the oldest message of `publisher`, or else of the hub. Returns `None` if the next
-    /// `SEARCH_ITEMS_MAX` items don't include that message.
+    /// Returns the group that has the oldest message of `publisher`, or of the whole hub if `publisher` is `None`. Returns
+    /// `None` if the next `SEARCH_ITEMS_MAX` items don't include that message.
     fn group_of_oldest(
         &mut self,
         publisher: Option<Principal>,
