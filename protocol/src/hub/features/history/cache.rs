@@ -25,7 +25,12 @@ pub struct RewindCache {
 }
 
 impl RewindCache {
+    pub fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
     /// Returns the number of entries, including those of freed messages.
+    #[cfg(test)]
     pub fn len(&self) -> usize {
         self.messages.len()
     }

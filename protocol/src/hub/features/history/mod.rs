@@ -142,7 +142,7 @@ impl HistoryUpkeep {
     }
 
     fn set_cache_timer(&mut self, ctx: &mut LiveContext) {
-        if self.cache.len() > 0 {
+        if !self.cache.is_empty() {
             ctx.timers.set_earlier(
                 &mut self.cache_timer,
                 ctx.now.plus_ms(CLEANUP_INTERVAL_MS),

@@ -46,13 +46,13 @@ pub struct Usage {
 
 impl Usage {
     /// Replaces a message of `from` bytes with one of `to` bytes. A size of 0 stands for no message.
-    pub fn update(&mut self, holder: u64, group: &GroupName, from: usize, to: usize) {
+    pub fn update(&mut self, publisher: u64, group: &GroupName, from: usize, to: usize) {
         if from == to {
             return;
         }
         self.count = self.count + usize::from(to > 0) - usize::from(from > 0);
         self.bytes = self.bytes + to - from;
-        let publisher = Principal(holder);
+        let publisher = Principal(publisher);
         self.by_publisher.update((), publisher, from, to);
         self.by_group.update((), group.clone(), from, to);
         self.by_publisher_and_group
