@@ -539,7 +539,8 @@ impl FrameWriter {
     /// Prepares the reserved space after `last`, the last frame, for quick syncs. See [`ZerosAhead::refill`].
     pub fn write_zeros_ahead(&mut self, last: &Frame, space: &SpaceTracker) {
         let unused = self.end.position..self.reserved_len;
-        self.zeros.refill(&*self.file.file, last, unused, space);
+        self.zeros
+            .refill(&*self.file.file, last.bytes.len(), unused, space);
     }
 
     /// Replaces the label in the stored header, and keeps the frames valid. Does not sync.

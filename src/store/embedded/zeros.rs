@@ -7,7 +7,6 @@
 use std::ops::Range;
 
 use super::disk::DiskFile;
-use super::frames::Frame;
 use super::space::SpaceTracker;
 
 /// The most zeros that are written at a time, in bytes.
@@ -23,16 +22,16 @@ pub struct ZerosAhead {
 }
 
 impl ZerosAhead {
-    /// Writes zeros to the start of `unused`, the reserved space after `frame`, if that frame has used up the earlier zeros.
-    /// Call it just before the frame's sync.
+    /// Writes zeros to the start of `unused`, the reserved space after a new frame of `frame_bytes`, if that frame has used up
+    /// the earlier zeros. Call it just before the frame's sync.
     pub fn refill(
         &mut self,
         file: &dyn DiskFile,
-        frame: &Frame,
+        frame_bytes: usize,
         unused: Range<u64>,
         space: &SpaceTracker,
     ) {
-        if unused.start < self.end || frame.bytes.len() >= LARGE_FRAME_BYTES || space.is_low() {
+        if unused.start < self.end || frame_bytes >= LARGE_FRAME_BYTES || space.is_low() {
             return;
         }
         let bytes = unused.end.saturating_sub(unused.start).min(ZEROS_BYTES_MAX);

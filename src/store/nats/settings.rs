@@ -9,8 +9,9 @@ use url::{Position, Url};
 
 use super::errors::misconfigured;
 use crate::config::Secret;
+use crate::http;
+use crate::pem;
 use crate::store::StoreError;
-use crate::{http, pem};
 
 /// The number of bytes by which a log record may be larger than the published message that it contains.
 pub const RECORD_OVERHEAD_BYTES: usize = 64 << 10;

@@ -199,7 +199,8 @@ impl Journal {
         writer.mark_end(end)?;
         let frame = writer.write(buffer)?;
         let unused = needed_len..file.len;
-        file.zeros.refill(&*file.file, &frame, unused, &self.space);
+        file.zeros
+            .refill(&*file.file, frame.bytes.len(), unused, &self.space);
         writer.syncer.sync()?;
         file.writer = Some(writer);
         Ok(true)
