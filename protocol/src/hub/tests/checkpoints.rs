@@ -435,9 +435,11 @@ fn state(hub: &Hub) -> SessionStates {
         );
     }
     // One timer per session, plus at most one that ends the allowance for restored state.
-    // At most one more removes expired message ids, and one ends idle streams.
+    // At most one more removes expired message ids, one ends idle streams, and one drops expired tombstones.
     let count = |timer| hub.timers.count_of(Timer::Feature(timer)).min(1);
-    let sweeps = count(FeatureTimer::MessageIds) + count(FeatureTimer::IdleStreams);
+    let sweeps = count(FeatureTimer::MessageIds)
+        + count(FeatureTimer::IdleStreams)
+        + count(FeatureTimer::Tombstones);
     assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&(hub.timers.len() - sweeps)));
     let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
     assert_eq!(
