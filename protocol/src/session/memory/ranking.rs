@@ -63,13 +63,19 @@ impl<S: Copy + Ord, K: Clone + Ord> Ranking<S, K> {
 
     /// Returns the key with the largest sum in `scope`, and that sum. The greatest key wins a tie.
     pub fn largest(&self, scope: S) -> Option<(K, usize)> {
-        let mut ranked = self.order.range((scope, Reverse(usize::MAX), None)..);
-        let (found, _, key) = ranked.next()?;
-        if *found != scope {
-            return None;
-        }
-        let Reverse(key) = key.clone()?;
-        Some((key.clone(), self.get(scope, key)))
+        self.largest_first(scope).next()
+    }
+
+    /// Iterates over the keys of `scope` and their sums, from the largest sum down. The greatest key wins a tie.
+    pub fn largest_first(&self, scope: S) -> impl Iterator<Item = (K, usize)> {
+        let ranked = self.order.range((scope, Reverse(usize::MAX), None)..);
+        ranked.map_while(move |(found, _, key)| {
+            if *found != scope {
+                return None;
+            }
+            let Reverse(key) = key.clone()?;
+            Some((key.clone(), self.get(scope, key)))
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! A stream counts as one message at the place of its first, and all its messages share that one's fate.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use oncewire_protocol::log::{
@@ -207,20 +208,27 @@ impl History {
 
     /// Returns the group that loses its oldest message, because the history is above `limit` bytes.
     ///
-    /// That is the largest group, or the largest holder's largest if that holder has at least as much. But the group
-    /// must have over an eighth of the limit, or six eighths if it has one message. Otherwise it is the group of the
-    /// oldest message: the largest holder's if that has over an eighth, and else anybody's.
+    /// A group is busy if it has over an eighth of the limit, or six eighths if it has one message. The largest busy group
+    /// loses if it is larger than every holder, and else the largest that the largest holder alone makes busy. Otherwise
+    /// it is the group of the oldest message: the largest holder's if that has over an eighth, and else anybody's.
     fn group_to_evict(&self, limit: u64) -> Option<&str> {
-        let (holder, holder_bytes) = largest(self.kept_entries(), |entry| entry.holder)?;
+        let holders = largest_eight(self.kept_entries(), |entry| entry.holder);
+        let &(holder, holder_bytes) = holders.first()?;
         let held = || self.kept_entries().filter(|it| it.holder == holder);
-        let (mut group, mut bytes) = largest(self.kept_entries(), |entry| entry.group.as_str())?;
-        if holder_bytes >= bytes {
-            (group, bytes) = largest(held(), |entry| entry.group.as_str())?;
+        let is_busy = |&(group, bytes): &(&str, u64)| {
+            let firsts = self.kept_entries().filter(|it| it.is_first());
+            let count = firsts.filter(|it| it.group.as_str() == group).count();
+            let eighths = if count == 1 { 6 } else { 1 };
+            bytes > limit / 8 * eighths
+        };
+        let groups = largest_eight(self.kept_entries(), |entry| entry.group.as_str());
+        if let Some((group, bytes)) = groups.into_iter().find(is_busy)
+            && bytes > holder_bytes
+        {
+            return Some(group);
         }
-        let firsts = self.kept_entries().filter(|it| it.is_first());
-        let count = firsts.filter(|it| it.group.as_str() == group).count();
-        let eighths = if count == 1 { 6 } else { 1 };
-        if bytes > limit / 8 * eighths {
+        let held_groups = largest_eight(held(), |entry| entry.group.as_str());
+        if let Some((group, _)) = held_groups.into_iter().find(is_busy) {
             return Some(group);
         }
         if holder_bytes > limit / 8 {
@@ -468,19 +476,21 @@ fn counted_bytes(entry: &Entry) -> u64 {
     MESSAGE_BYTES + entry.content_bytes
 }
 
-/// Returns the key whose entries have the most bytes, and those bytes. Only the leading eight bits of a sum count, and
-/// the greatest key wins a tie.
-fn largest<'a, K: Copy + Ord>(
+/// Returns the eight keys whose entries have the most bytes, with those bytes, largest first. Only the leading eight bits
+/// of a sum count, and the greatest key wins a tie.
+fn largest_eight<'a, K: Copy + Ord>(
     entries: impl Iterator<Item = &'a Entry>,
     key_of: impl Fn(&'a Entry) -> K,
-) -> Option<(K, u64)> {
+) -> Vec<(K, u64)> {
     let mut sums = BTreeMap::<K, u64>::new();
     for entry in entries {
         *sums.entry(key_of(entry)).or_default() += counted_bytes(entry);
     }
     let rounded = |sum: u64| sum - sum % (1 << sum.ilog2().saturating_sub(7));
-    sums.into_iter()
-        .max_by_key(|(key, sum)| (rounded(*sum), *key))
+    let mut sums = Vec::from_iter(sums);
+    sums.sort_by_key(|&(key, sum)| Reverse((rounded(sum), key)));
+    sums.truncate(8);
+    sums
 }
 
 fn is_too_old(entry: &Entry, rule: &HistoryRule, time: Time) -> bool {

@@ -72,20 +72,27 @@ impl Usage {
         pages: &Pages,
         is_single: impl Fn(&GroupName) -> bool,
     ) -> Option<GroupName> {
-        let (publisher, publisher_bytes) = self.by_publisher.largest(())?;
-        let (mut group, mut group_bytes) = self.by_group.largest(())?;
-        if group_bytes <= publisher_bytes {
-            // The largest publisher is at least as large as any group, so look only at that publisher's messages. Otherwise
-            // its flood could push out a smaller group of other publishers.
-            (group, group_bytes) = self.by_publisher_and_group.largest(publisher)?;
-        }
-
         let share = bytes_max / SHARES;
-        let mut group_share = share;
-        if is_single(&group) {
-            group_share *= SINGLE_MESSAGE_SHARES;
+        let is_above_share = |(group, bytes): &(GroupName, usize)| {
+            let shares = if is_single(group) {
+                SINGLE_MESSAGE_SHARES
+            } else {
+                1
+            };
+            *bytes as u64 > shares * share
+        };
+        let (publisher, publisher_bytes) = self.by_publisher.largest(())?;
+
+        // A group that is smaller than the largest publisher loses nothing for other publishers' messages. Otherwise that
+        // publisher's flood could push out the group.
+        let groups = self.by_group.largest_first(());
+        if let Some((group, bytes)) = groups.take(SHARES as usize).find(is_above_share)
+            && bytes > publisher_bytes
+        {
+            return Some(group);
         }
-        if group_bytes as u64 > group_share {
+        let own_groups = self.by_publisher_and_group.largest_first(publisher);
+        if let Some((group, _)) = own_groups.take(SHARES as usize).find(is_above_share) {
             return Some(group);
         }
         if publisher_bytes as u64 > share {

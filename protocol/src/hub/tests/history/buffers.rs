@@ -1,5 +1,7 @@
 //! The contents of history buffers, and their pruning.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -96,15 +98,19 @@ fn prune(list: &mut [Sent], world: &World) {
 /// Returns the group that loses its oldest message, because the list is above `limit` bytes.
 fn group_to_prune(list: &[Sent], limit: usize) -> &'static str {
     let kept = list.iter().filter(|sent| sent.is_kept);
-    let (holder, holder_bytes) = largest(kept.clone(), |sent| sent.holder);
+    let (holder, holder_bytes) = largest_first(kept.clone(), |sent| sent.holder)[0];
     let mut held = kept.clone().filter(|sent| sent.holder == holder);
-    let (mut name, mut group_bytes) = largest(kept.clone(), |sent| sent.group);
-    if group_bytes <= holder_bytes {
-        (name, group_bytes) = largest(held.clone(), |sent| sent.group);
-    }
-    let is_single = kept.clone().filter(|sent| sent.group == name).count() == 1;
-    let group_bytes_max = if is_single { limit / 8 * 6 } else { limit / 8 };
-    if group_bytes > group_bytes_max {
+    let is_busy = |&(name, bytes): &(&str, usize)| {
+        let is_single = kept.clone().filter(|sent| sent.group == name).count() == 1;
+        bytes > if is_single { limit / 8 * 6 } else { limit / 8 }
+    };
+    let groups = largest_first(kept.clone(), |sent| sent.group);
+    let held_groups = largest_first(held.clone(), |sent| sent.group);
+    if let Some((name, bytes)) = groups.into_iter().take(8).find(is_busy)
+        && bytes > holder_bytes
+    {
+        name
+    } else if let Some((name, _)) = held_groups.into_iter().take(8).find(is_busy) {
         name
     } else if holder_bytes > limit / 8 {
         held.next().unwrap().group
@@ -118,19 +124,21 @@ fn kept_bytes<'a>(list: impl Iterator<Item = &'a Sent>) -> usize {
     kept.map(|sent| sent.bytes + HISTORY_MESSAGE_BYTES).sum()
 }
 
-/// Returns the key with the most kept bytes, and those bytes. Only the 8 leading bits count, and the greatest key wins a
-/// tie.
-fn largest<'a, K: Ord>(
-    list: impl Iterator<Item = &'a Sent> + Clone,
+/// Returns the keys with their bytes, largest first. Only the 8 leading bits count, and the greatest key wins a tie.
+fn largest_first<'a, K: Copy + Ord>(
+    list: impl Iterator<Item = &'a Sent>,
     key: impl Fn(&Sent) -> K,
-) -> (K, usize) {
-    let ranked = list.clone().filter(|sent| sent.is_kept).map(|sent| {
-        let bytes = kept_bytes(list.clone().filter(|other| key(other) == key(sent)));
+) -> Vec<(K, usize)> {
+    let mut sums = BTreeMap::new();
+    for sent in list {
+        *sums.entry(key(sent)).or_default() += sent.bytes + HISTORY_MESSAGE_BYTES;
+    }
+    let mut sums: Vec<(K, usize)> = sums.into_iter().collect();
+    sums.sort_by_key(|&(key, bytes)| {
         let ignored_bits = bytes.ilog2().saturating_sub(7);
-        (bytes >> ignored_bits << ignored_bits, key(sent), bytes)
+        Reverse((bytes >> ignored_bits << ignored_bits, key))
     });
-    let (_, key, bytes) = ranked.max().unwrap();
-    (key, bytes)
+    sums
 }
 
 proptest! {

@@ -162,3 +162,16 @@ fn an_endless_stream_leaves_the_newest_quarter_of_the_others() {
     assert_eq!(world.kept_count("g"), 0);
     assert_eq!(world.kept_orders(40), Vec::from_iter(30..40));
 }
+
+#[test]
+fn a_long_answer_does_not_hide_a_smaller_group_that_is_busy() {
+    let mut world = small_hub();
+    world.place_orders(Publisher::Application, 10);
+    world.write_answer(45);
+    world.say_times(Publisher::Application, "g-busy", 100);
+    assert_eq!(world.kept_orders(10).len(), 10);
+    assert_eq!(
+        [world.kept_count("g"), world.kept_count("g-busy")],
+        [45, 15]
+    );
+}
