@@ -1,4 +1,4 @@
-//! A log wrapper that intercepts the operations on records and pages, for fault injection and for tests that
+//! A log wrapper that intercepts the operations on records, checkpoints and pages, for fault injection and for tests that
 //! delay appends.
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::error::Result;
 use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, Tail};
 
-/// Hooks that replace a log's operations on records and pages.
+/// Hooks that replace a log's operations on records, checkpoints and pages.
 pub trait Interceptor: Send + Sync + 'static {
     /// Called instead of [`Log::append`] on `log`.
     fn append(
@@ -23,6 +23,11 @@ pub trait Interceptor: Send + Sync + 'static {
     /// Called instead of [`Log::tail`] on `log`.
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
         log.tail(from)
+    }
+
+    /// Called instead of [`Log::load_checkpoints`] on `log`.
+    fn load_checkpoints(&self, log: &Arc<dyn Log>, prefix: &str) -> CheckpointStream {
+        log.load_checkpoints(prefix)
     }
 
     /// Called instead of [`Log::scan`] on `log`.
@@ -148,7 +153,7 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
     }
 
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
-        self.log.load_checkpoints(prefix)
+        self.interceptor.load_checkpoints(&self.log, prefix)
     }
 
     fn write_pages(&self, pages: Vec<(PageId, Bytes)>) -> BoxFuture<'static, Result<()>> {

@@ -54,11 +54,7 @@ impl Engine {
         let started_at = Instant::now();
         let log = self.open_log(name).await?;
         let empty_since = log.empty_since();
-        let log_bytes = log.stored_bytes().await?;
-        let permit = self.0.replay_limit.acquire(name, log_bytes).await;
-        let hub = self.replay_with_retries(name, boot, &log, &permit).await?;
-        // The remaining steps need little memory, and may wait long for other gateways or for the rules.
-        drop(permit);
+        let hub = self.replay_with_retries(name, boot, &log).await?;
         let handle = match &self.0.node {
             Some(node) => self.start_in_cluster(node, hub).await?,
             None => hub.start_alone().await?,
@@ -85,11 +81,13 @@ impl Engine {
         name: &HubName,
         boot: BootId,
         log: &Arc<dyn Log>,
-        permit: &ReplayPermit,
     ) -> Result<ReplayedHub, HubUnavailable> {
         let clock = self.0.clock.hub_clock(name);
+        // A retry keeps the permit, because another wait could make its checkpoints stale again. The permit ends with this
+        // function, because the next steps may wait long for other gateways or for the rules.
+        let mut permit = None;
         for attempt in 1..RESTORE_ATTEMPTS_MAX {
-            match self.replay(name, boot, log, &clock, permit).await {
+            match self.replay(name, boot, log, &clock, &mut permit).await {
                 Err(error) if log.is_shared() && may_be_stale_read(&error) => {
                     tracing::debug!(%error, "reading a hub's checkpoints again");
                     // A single failure is usually a race with the leader's trim. A repeated one suggests a
@@ -101,7 +99,7 @@ impl Engine {
                 outcome => return outcome,
             }
         }
-        self.replay(name, boot, log, &clock, permit).await
+        self.replay(name, boot, log, &clock, &mut permit).await
     }
 
     /// Restores a hub, spawns its task, and waits until that has folded the existing log.
@@ -111,7 +109,7 @@ impl Engine {
         boot: BootId,
         log: &Arc<dyn Log>,
         clock: &HubClock,
-        permit: &ReplayPermit,
+        permit: &mut Option<ReplayPermit>,
     ) -> Result<ReplayedHub, HubUnavailable> {
         let mut limits = self.0.checkpoint_config;
         if log.is_shared() {
@@ -154,6 +152,14 @@ impl Engine {
             // the read must fail instead of building an incomplete state.
             None if log.is_persistent() => Offset(0),
             None => log.bounds().await?.first,
+        };
+        // Not earlier: hubs with a long retained log and little to replay would read their checkpoints one after the other.
+        let permit = match permit {
+            Some(permit) => permit,
+            None => {
+                let log_bytes = log.stored_bytes().await?;
+                permit.insert(self.0.replay_limit.acquire(name, log_bytes).await)
+            }
         };
         let end = log.fetch_end().await?;
         let mut task = HubTask::spawn(self, name, log, clock, restored, from..end);

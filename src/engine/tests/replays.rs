@@ -4,6 +4,7 @@ use oncewire_protocol::log::WebhookRecord;
 use tokio::time::{Instant, sleep};
 
 use super::*;
+use crate::store::CheckpointStream;
 
 /// The size of each stored record, in bytes.
 const RECORD_BYTES: usize = 100_000;
@@ -24,6 +25,8 @@ struct Starts {
     running: BTreeSet<HubName>,
     /// The largest size that `running` has had.
     peak: usize,
+    /// The hubs that have begun to read their checkpoints.
+    restored: BTreeSet<HubName>,
 }
 
 impl SlowStore {
@@ -140,6 +143,11 @@ impl Interceptor for SlowLog {
         let delay = |record| sleep(STEP).map(|()| Ok(vec![record]));
         records.then(delay).boxed()
     }
+
+    fn load_checkpoints(&self, log: &Arc<dyn Log>, prefix: &str) -> CheckpointStream {
+        self.starts.lock().restored.insert(self.hub.clone());
+        log.load_checkpoints(prefix)
+    }
 }
 
 fn named(name: &str) -> HubName {
@@ -162,6 +170,16 @@ async fn hubs_above_the_limit_replay_one_at_a_time() {
     let mut store = SlowStore::default();
     store.add("large", 18, 200).await;
     assert_eq!(store.peak_of_start().await, 1);
+}
+
+/// With log retention, a log is large although almost nothing is left to replay. Reading the checkpoints is then most of a start.
+#[tokio::test(start_paused = true)]
+async fn hubs_with_large_logs_read_their_checkpoints_together() {
+    let mut store = SlowStore::default();
+    store.add("large", 3, 200).await;
+    let _started = store.start().await;
+    sleep(STEP).await;
+    assert_eq!(store.starts.lock().restored.len(), 3);
 }
 
 #[tokio::test(start_paused = true)]
