@@ -52,10 +52,7 @@ impl Default for Limits {
 /// The times from which a `connect` handler counts as slow or hanging.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectTimes {
-    /// A call that ends within this time is no sign of overload, even if it fails. No timeout is shorter.
-    pub brief_call: Duration,
-    /// The duration from which a call has queued for too long in the handler, unless the handler is never much faster.
-    /// A renewal waits behind that queue, and our clients give its first attempt 10 s.
+    /// The duration from which a call is slow. Only slow calls and timeouts can be signs of overload.
     pub slow_call: Duration,
     /// The time without any answer after which the handler gets probes. A slow handler must not get them.
     pub silence: Duration,
@@ -64,8 +61,7 @@ pub struct ConnectTimes {
 impl Default for ConnectTimes {
     fn default() -> Self {
         Self {
-            brief_call: Duration::from_secs(1),
-            slow_call: Duration::from_secs(5),
+            slow_call: Duration::from_secs(3),
             silence: Duration::from_secs(10),
         }
     }

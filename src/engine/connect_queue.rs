@@ -12,7 +12,7 @@
 //! * The *reserve* has up to 64 turns, and keeps a broken hub from locking out the others. Slow calls may mean an overloaded
 //!   handler or a few broken hubs, and only another hub's call can tell which. So the reserve opens while the limit is
 //!   lowered, or a call in flight is 3 s old. As in TCP's slow start, a hub begins with one call, and each answer within 3 s
-//!   earns the hub two more. A slower call earns none. If the reserve's calls are slow too, the controller shrinks the reserve.
+//!   earns the hub two more. A slower call earns none. If the reserve's calls are slow too, the reserve shrinks.
 //! * A *probe* is a call that is allowed because no turn has come free for 3 s. An account with few calls may then exceed the
 //!   limit as far as the rule of a [`Pool`] allows. If the handler has answered nothing for 10 s, any waiter may make a probe,
 //!   one every 3 s. Once the handler answers again, the older calls no longer count. Otherwise a handler that has dropped
@@ -31,9 +31,12 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::controller::{CALLS_MAX, Controller, EndedCall, QUICK_CALL};
+pub use self::controller::CallOutcome;
+use self::controller::{CALLS_MAX, Controller, EndedCall, Limit};
 use crate::config::ConnectTimes;
 
+/// The highest limit on the calls in the reserve.
+const RESERVE_MAX: usize = 64;
 /// The time without a new turn after which the calls in flight count as hanging.
 const STALL: Duration = Duration::from_secs(3);
 
@@ -60,6 +63,8 @@ struct State {
     regular: BTreeMap<Ticket, Instant>,
     /// The calls of the reserve. They count towards the reserve's size, and also towards the limit.
     reserve: BTreeSet<Ticket>,
+    /// The size of the reserve. Its slow calls lower it, and its quick and useful calls raise it.
+    reserve_limit: Limit,
     controller: Controller,
     /// The time at which a waiter last got a turn within the limit.
     last_turn_at: Instant,
@@ -128,7 +133,7 @@ impl HubState {
 }
 
 impl State {
-    fn idle(times: ConnectTimes) -> Self {
+    fn idle() -> Self {
         Self {
             hubs: BTreeMap::new(),
             ranking: BTreeMap::new(),
@@ -136,7 +141,8 @@ impl State {
             last_number: 0,
             regular: BTreeMap::new(),
             reserve: BTreeSet::new(),
-            controller: Controller::new(times),
+            reserve_limit: Limit::new(RESERVE_MAX),
+            controller: Controller::new(),
             last_turn_at: Instant::now(),
             last_answer_at: Instant::now(),
             last_probe_at: Instant::now(),
@@ -144,7 +150,7 @@ impl State {
     }
 
     fn limit(&self) -> usize {
-        self.controller.limit.calls()
+        self.controller.limit()
     }
 
     /// Returns the number of calls that count towards the limit.
@@ -168,14 +174,14 @@ impl State {
     }
 
     /// Returns the waiter that gets a turn from the reserve now, if any.
-    fn next_in_reserve(&self) -> Option<(Account, Ticket)> {
+    fn next_in_reserve(&self, slow_call: Duration) -> Option<(Account, Ticket)> {
         let (&(calls, _), hub) = self.reserve_ranking.first_key_value()?;
         // A hub's next calls may hang, so the hub must leave as many turns free as it has calls: it gets at most 32 of 64.
-        if self.reserve.len() + calls >= self.controller.reserve.calls() {
+        if self.reserve.len() + calls >= self.reserve_limit.calls() {
             return None;
         }
         // A handler that answers quickly needs no reserve, because its turns soon come free.
-        let is_quick = |granted_at: &Instant| granted_at.elapsed() < QUICK_CALL;
+        let is_quick = |granted_at: &Instant| granted_at.elapsed() < slow_call;
         if self.limit() == CALLS_MAX && self.regular.values().all(is_quick) {
             return None;
         }
@@ -200,7 +206,7 @@ impl ConnectQueue {
             calls: Pool::new(CALLS_MAX),
             waiting,
             times,
-            state: Mutex::new(State::idle(times)),
+            state: Mutex::new(State::idle()),
         })
     }
 
@@ -209,7 +215,7 @@ impl ConnectQueue {
         let (grant, mut granted) = oneshot::channel();
         let mut state = self.state.lock();
         if state.hubs.is_empty() {
-            *state = State::idle(self.times);
+            *state = State::idle();
         }
         state.last_number += 1;
         let ticket = (kind, Reverse(state.last_number));
@@ -225,7 +231,6 @@ impl ConnectQueue {
             memory: None,
             joined_at: Instant::now(),
             started_at: Instant::now(),
-            is_unloaded: state.controller.is_unloaded(),
         }
     }
 
@@ -278,7 +283,7 @@ impl ConnectQueue {
             state.regular.insert(ticket, Instant::now());
             self.grant(state, account, ticket);
         }
-        while let Some((account, ticket)) = state.next_in_reserve() {
+        while let Some((account, ticket)) = state.next_in_reserve(self.times.slow_call) {
             state.reserve.insert(ticket);
             self.grant(state, account, ticket);
         }
@@ -331,8 +336,6 @@ pub struct ConnectTurn {
     memory: Option<Charge>,
     joined_at: Instant,
     started_at: Instant,
-    /// The value of [`Controller::is_unloaded`] when the call began.
-    is_unloaded: bool,
 }
 
 impl ConnectTurn {
@@ -356,7 +359,6 @@ impl ConnectTurn {
         }
         self.memory = None;
         self.started_at = Instant::now();
-        self.is_unloaded = self.queue.state.lock().controller.is_unloaded();
     }
 
     /// Ends a call that has failed, and waits for `delay` and then for a new turn. Others use the turn meanwhile.
@@ -364,39 +366,42 @@ impl ConnectTurn {
         let queue = Arc::clone(&self.queue);
         let account = self.account;
         let (kind, _) = self.ticket;
-        self.finish(false, false);
+        self.finish(CallOutcome::InVain);
         sleep(delay).await;
         let mut turn = queue.join(account, kind);
         turn.wait().await;
         turn
     }
 
-    /// Ends the call, and adapts the limits. `is_answered` is true if the handler has accepted or refused the client.
-    pub fn finish(self, is_answered: bool, has_client_left: bool) {
-        let call = EndedCall {
-            waited: self.started_at - self.joined_at,
-            duration: self.started_at.elapsed(),
-            is_answered,
-            has_client_left,
-            is_unloaded: self.is_unloaded,
-        };
+    /// Ends the call, and adapts the limits.
+    pub fn finish(self, outcome: CallOutcome) {
         let times = self.queue.times;
+        let duration = self.started_at.elapsed();
+        let call = EndedCall {
+            outcome,
+            waited: self.started_at - self.joined_at,
+            duration,
+            is_slow: outcome == CallOutcome::TimedOut || duration >= times.slow_call,
+        };
         let mut state = self.queue.state.lock();
-        if is_answered {
+        if outcome != CallOutcome::TimedOut {
             state.note_answer(self.ticket, times.silence);
         }
-        if call.is_in_vain() && call.duration < times.brief_call {
+        // A quick failure says nothing about the handler's load.
+        if outcome == CallOutcome::InVain && !call.is_slow {
             return;
         }
         if let Some(hub) = state.hubs.get_mut(&self.account.hub) {
             // `calls` still includes this call. So if a hub's only call was quick, the hub may now make two.
-            hub.window = if call.is_quick() { hub.calls + 1 } else { 0 };
+            hub.window = if call.is_slow { 0 } else { hub.calls + 1 };
         }
-        if state.reserve.contains(&self.ticket) {
-            state.controller.adapt_reserve(&call);
-        } else {
+        if !state.reserve.contains(&self.ticket) {
             let is_crowded = !state.ranking.is_empty();
-            state.controller.adapt_limit(&call, is_crowded);
+            state.controller.adapt(&call, is_crowded);
+        } else if call.is_slow {
+            state.reserve_limit.lower();
+        } else {
+            state.reserve_limit.raise();
         }
     }
 }

@@ -54,7 +54,7 @@ pub use audit::{DeliveryAudit, find_losses, read_backlog};
 pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, clock_hint, format_time, issue_time, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
-pub use connect_queue::{ConnectKind, ConnectQueue, ConnectTurn};
+pub use connect_queue::{CallOutcome, ConnectKind, ConnectQueue, ConnectTurn};
 pub use erasure::ErasureError;
 pub use event_handlers::{
     ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers,

@@ -56,7 +56,7 @@ pub(super) struct Handler {
     /// The pause before each retry of an event. There are as many retries as entries.
     retry_delays: Vec<Duration>,
     /// The timeout for delivering one event, which covers all its attempts.
-    timeout: Duration,
+    pub(super) timeout: Duration,
     /// Counts the in-flight events that clients wait for: `connect` and user events.
     requests: Arc<Pool>,
     /// Counts the `connected` notifications that are waiting or in flight.

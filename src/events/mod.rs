@@ -45,8 +45,8 @@ use tokio::sync::watch;
 use crate::auth::AccessKeys;
 use crate::config::{Config, EventHandler, SystemEvent};
 use crate::engine::{
-    self, ConnectError, ConnectKind, ConnectRequest, ConnectResponse, ConnectTurn, ConnectedEvent,
-    EventError, EventHandlers, HandlerResponse, SpareDescriptors, UserEvent,
+    self, CallOutcome, ConnectError, ConnectKind, ConnectRequest, ConnectResponse, ConnectTurn,
+    ConnectedEvent, EventError, EventHandlers, HandlerResponse, SpareDescriptors, UserEvent,
 };
 use crate::http::ClientError;
 use crate::telemetry::{Counters, EventFailure, KeyedLogThrottle};
@@ -311,10 +311,17 @@ impl EventHandlers for Webhooks {
             let _permit = permit;
             let left = request.client_left.clone();
             let mut client = WaitingClient { left, turn };
+            let started_at = tokio::time::Instant::now();
             let result = send_connect(&handler, request, &mut client).await;
+            let outcome = match result {
+                Ok(_) | Err(ConnectError::Refused(_)) if !client.left.is_cancelled() => {
+                    CallOutcome::Useful
+                }
+                Err(_) if started_at.elapsed() >= handler.timeout => CallOutcome::TimedOut,
+                _ => CallOutcome::InVain,
+            };
             if let Some(turn) = client.turn {
-                let is_answered = matches!(result, Ok(_) | Err(ConnectError::Refused(_)));
-                turn.finish(is_answered, client.left.is_cancelled());
+                turn.finish(outcome);
             }
             result
         }

@@ -68,7 +68,6 @@ impl Handler {
         config.metrics = true;
         // On a slow machine, a held call would otherwise count as slow or hanging, and change the number of calls.
         config.limits.connect_times = ConnectTimes {
-            brief_call: Duration::MAX,
             slow_call: Duration::MAX,
             silence: Duration::MAX,
         };

@@ -11,7 +11,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::controller::{CALLS_MIN, RESERVE_MAX};
+use super::CallOutcome::{InVain, TimedOut, Useful};
+use super::controller::CALLS_MIN;
 use super::*;
 
 fn new_queue() -> Arc<ConnectQueue> {
@@ -56,7 +57,11 @@ impl Handler {
         let work = timeout(self.timeout, work);
         tokio::spawn(async move {
             let is_answered = work.await.is_ok();
-            turn.finish(is_answered, answer.is_closed());
+            turn.finish(match (is_answered, answer.is_closed()) {
+                (true, false) => Useful,
+                (true, true) => InVain,
+                (false, _) => TimedOut,
+            });
             let _ = answer.send(is_answered);
         });
         answered.await.unwrap()
@@ -142,24 +147,31 @@ async fn a_handler_with_enough_workers_keeps_a_high_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_overload_lowers_the_limit_and_an_idle_queue_forgets_it() {
+async fn a_crowd_gets_in_even_if_each_call_takes_most_of_its_patience() {
+    for (call_ms, patience_seconds) in [(7000, 10), (20_000, 30)] {
+        let (calls, _) = crowd(400, CALLS_MAX, call_ms, (patience_seconds, 100)).await;
+        assert!(calls <= 3 * 400, "{call_ms}: {calls}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn while_nobody_waits_only_timeouts_lower_the_limit_and_an_idle_queue_forgets_it() {
     let queue = new_queue();
     let join = || queue.join(account("chat", "ann"), ConnectKind::NewSession);
     let limit = || queue.state.lock().limit();
     let held = join();
-    let call = async |milliseconds, is_answered, has_client_left| {
+    let call = async |milliseconds, outcome| {
         let turn = join();
         sleep(Duration::from_millis(milliseconds)).await;
-        turn.finish(is_answered, has_client_left);
+        turn.finish(outcome);
     };
-    call(1, true, false).await;
-    call(1000, true, false).await;
-    call(9000, true, false).await;
-    call(50, false, false).await;
-    call(50, true, true).await;
+    for milliseconds in [1, 3000, 9000] {
+        call(milliseconds, Useful).await;
+        call(milliseconds, InVain).await;
+    }
     assert_eq!(limit(), CALLS_MAX);
     for _ in 0..CALLS_MAX {
-        call(9000, true, true).await;
+        call(1000, TimedOut).await;
     }
     assert_eq!(limit(), CALLS_MIN);
     drop(held);
@@ -176,7 +188,7 @@ async fn a_slow_handler_keeps_its_limit_if_it_answers_the_first_calls_last() {
     let _waiters: Vec<_> = (0..2 * CALLS_MAX).map(join).collect();
     sleep(Duration::from_secs(14)).await;
     for turn in calls.into_iter().rev() {
-        turn.finish(true, false);
+        turn.finish(Useful);
         assert_eq!(queue.state.lock().limit(), CALLS_MAX);
     }
 }
@@ -189,10 +201,10 @@ async fn an_overloaded_handler_gets_fewer_calls_if_it_answers_the_first_calls_la
     let _waiters: Vec<_> = (0..2 * CALLS_MAX).map(join).collect();
     for turn in calls.into_iter().rev() {
         sleep(Duration::from_millis(250)).await;
-        turn.finish(true, false);
+        turn.finish(InVain);
     }
-    // All but the first 20 calls took over 5 s.
-    assert_eq!(queue.state.lock().limit(), 20);
+    // The fastest slow call took 3 s, and all but the first 18 calls took over 4.5 s.
+    assert_eq!(queue.state.lock().limit(), 18);
 }
 
 #[tokio::test(start_paused = true)]
@@ -238,7 +250,7 @@ async fn the_reserve_opens_when_calls_are_slow_and_gives_each_new_hub_one_turn()
     };
     let _slow: Vec<_> = (0..CALLS_MAX).map(join).collect();
     assert!(join(CALLS_MAX).must_wait());
-    sleep(QUICK_CALL).await;
+    sleep(queue.times.slow_call).await;
     let mut reserved = Vec::new();
     for hub in CALLS_MAX..2 * CALLS_MAX {
         reserved.extend([join(hub), join(hub)]);
@@ -263,7 +275,7 @@ async fn a_slow_handler_with_enough_workers_keeps_its_limit_after_a_quick_answer
             .join(account("chat", user), ConnectKind::NewSession)
     };
     let held = join("held");
-    join("refused").finish(true, false);
+    join("refused").finish(Useful);
     let mut crowd = JoinSet::new();
     for number in 0..1024 {
         let handler = Arc::clone(&handler);
@@ -297,37 +309,13 @@ async fn a_handler_that_has_dropped_all_calls_gets_new_ones_before_those_time_ou
         timeout(timeout_of_calls / 4, probe.wait()).await.unwrap();
     }
     assert_eq!(queue.waiting.get(), waiters.len() as i64);
-    probes.pop().unwrap().finish(true, false);
+    probes.pop().unwrap().finish(Useful);
     assert!(started_at.elapsed() < timeout_of_calls / 4);
     assert_eq!(queue.waiting.get(), (waiters.len() - CALLS_MAX) as i64);
 
     // The calls that no longer count free no place when they time out.
     for turn in hanging.drain(..) {
-        turn.finish(false, true);
+        turn.finish(TimedOut);
     }
     assert_eq!(queue.waiting.get(), (waiters.len() - CALLS_MAX) as i64);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_patient_crowd_does_not_keep_a_long_queue_in_the_handler() {
-    // 128 calls would take 32 s, and a renewal would wait behind them.
-    let handler = Arc::new(Handler {
-        queue: new_queue(),
-        workers: Semaphore::new(4),
-        call_time: Duration::from_secs(1),
-        timeout: Duration::from_secs(100),
-        calls: AtomicU32::new(0),
-    });
-    let mut crowd = JoinSet::new();
-    for number in 0..1000 {
-        let handler = Arc::clone(&handler);
-        let account = account("chat", &number.to_string());
-        crowd.spawn(async move { handler.attempt(account).await });
-    }
-    sleep(Duration::from_secs(40)).await;
-    for _ in 0..100 {
-        sleep(Duration::from_secs(1)).await;
-        let calls = handler.queue.calls.used();
-        assert!((4..=40).contains(&calls), "{calls}");
-    }
 }

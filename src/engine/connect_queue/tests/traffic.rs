@@ -41,6 +41,8 @@ struct Hub {
     failing_share: f64,
     /// The share of the calls that never end.
     hanging_share: f64,
+    /// The share of the clients that leave after a second.
+    impatient_share: f64,
 }
 
 impl Hub {
@@ -102,6 +104,7 @@ struct Client {
     arrival: Instant,
     call_time: Duration,
     is_failing: bool,
+    is_impatient: bool,
 }
 
 impl Client {
@@ -112,13 +115,13 @@ impl Client {
             arrival,
             call_time: Duration::from_millis(random.random_range(hub.call_ms.clone())),
             is_failing: random.random_bool(hub.failing_share),
+            is_impatient: random.random_bool(hub.impatient_share),
         };
         if random.random_bool(hub.renewal_share) {
             client.kind = ConnectKind::Renewal;
         }
         if random.random_bool(hub.hanging_share) {
             client.call_time = TIMEOUT;
-            client.is_failing = true;
         }
         client
     }
@@ -127,12 +130,17 @@ impl Client {
     async fn attempt(self, queue: Arc<ConnectQueue>) -> Option<Duration> {
         sleep_until(self.arrival).await;
         let leaves_at = match self.kind {
+            _ if self.is_impatient => self.arrival + Duration::from_secs(1),
             ConnectKind::Renewal => self.arrival + RENEWAL_PATIENCE,
             ConnectKind::NewSession => self.arrival + PATIENCE,
         };
         let mut turn = queue.join(self.account, self.kind);
         timeout_at(leaves_at, turn.wait()).await.ok()?;
         sleep(self.call_time).await;
+        if self.call_time == TIMEOUT {
+            turn.finish(TimedOut);
+            return None;
+        }
         if self.is_failing {
             for seconds in RETRY_DELAY_SECONDS {
                 let retry = turn.retry_after(Duration::from_secs(seconds));
@@ -140,9 +148,12 @@ impl Client {
                 sleep(self.call_time).await;
             }
         }
-        let has_left = Instant::now() > leaves_at;
-        turn.finish(!self.is_failing, has_left);
-        (!self.is_failing && !has_left).then(|| self.arrival.elapsed())
+        if self.is_failing || Instant::now() > leaves_at {
+            turn.finish(InVain);
+            return None;
+        }
+        turn.finish(Useful);
+        Some(self.arrival.elapsed())
     }
 }
 
@@ -235,6 +246,38 @@ async fn a_slow_handler_recovers_from_a_crowd() {
     ];
     let outcomes = outcomes_of(&hubs).await;
     assert_eq!(outcomes[3].kept_out, 0, "{outcomes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_whose_call_times_vary_recovers_from_a_burst() {
+    for call_ms in [4000..8000, 1000..11_000] {
+        let mut hubs = [
+            Hub::crowd(20, 200, 0),
+            Hub::steady(0..50, 15, 0),
+            Hub::steady(50..80, 15, 0),
+        ];
+        for hub in &mut hubs {
+            hub.call_ms = call_ms.clone();
+        }
+        let outcomes = outcomes_of(&hubs).await;
+        assert_eq!(outcomes[2].kept_out, 0, "{outcomes:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_failures_and_impatient_clients_keep_nobody_else_out() {
+    let failing = Hub {
+        failing_share: 1.0,
+        ..Hub::steady(0..90, 5, 1500)
+    };
+    let impatient = |call_ms| Hub {
+        impatient_share: 1.0,
+        ..Hub::steady(0..90, 8, call_ms)
+    };
+    for other in [failing, impatient(2000), impatient(6000)] {
+        let outcomes = outcomes_of(&[other, Hub::steady(0..90, 3, 6000)]).await;
+        assert!(outcomes[1].is_quick(), "{outcomes:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
