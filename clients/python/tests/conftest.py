@@ -1,6 +1,7 @@
 """Each test gets a real gateway. A test that takes `form` or `hub` runs once for `Hub` and once for `AsyncHub`."""
 
 import asyncio
+import functools
 import inspect
 import os
 
@@ -10,6 +11,7 @@ from oncewire_client import AsyncHub, Hub
 from oncewire_client._client import api
 from support import Program, Proxy, checked_gateway
 
+RETRY_SECONDS = 60
 # `room.*` and `answers` keep their history.
 SETTINGS = {
     "hubs": {
@@ -62,8 +64,8 @@ def form(request):
 
 
 @pytest.fixture
-def connect(form):
-    """Makes a hub of the test's form."""
+def connect_as_is(form):
+    """Makes a hub of the test's form, with the package's own defaults."""
     hubs = []
 
     def connect(connection_string, **options):
@@ -80,6 +82,12 @@ def connect(form):
 
 
 @pytest.fixture
+def connect(connect_as_is):
+    """Makes a hub of the test's form, which waits for a slow machine."""
+    return functools.partial(connect_as_is, retry_seconds=RETRY_SECONDS)
+
+
+@pytest.fixture
 def hub(connect, gateway):
     return connect(gateway.connection_string)
 
@@ -87,7 +95,7 @@ def hub(connect, gateway):
 @pytest.fixture
 def admin(gateway):
     """A direct connection, from which a test looks on."""
-    with Hub("chat", gateway.connection_string) as hub:
+    with Hub("chat", gateway.connection_string, retry_seconds=RETRY_SECONDS) as hub:
         yield hub
 
 

@@ -28,7 +28,7 @@ from oncewire_client import (
     Unauthorized,
     Unavailable,
 )
-from oncewire_client._hub.rest import Rest
+from oncewire_client._hub import rest
 from support import data_in
 from websockets.sync.client import connect as open_socket
 
@@ -362,7 +362,7 @@ def test_a_large_request_gets_the_time_that_a_slow_link_needs(
         time.sleep(1)
         return False
 
-    monkeypatch.setitem(Rest.send.__kwdefaults__, "response_seconds", 0.5)
+    monkeypatch.setattr(rest, "RESPONSE_SECONDS_MIN", 0.5)
     proxy.blocks = delay
     text = "x" * 1_000_000
     connect(proxy.connection_string, retry_seconds=0).publish("room.1", text)

@@ -314,6 +314,53 @@ test("a response that never comes is not awaited for ever", async (t) => {
   assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
 });
 
+test("a response that trickles is not awaited for ever", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  t.mock.method(globalThis, "fetch", async (_, { signal }) => {
+    // One byte arrives each second, and the last after a minute.
+    function pull(body) {
+      now += 1_000;
+      t.mock.timers.tick(1_000);
+      signal.throwIfAborted();
+      if (now > 60_000) body.close();
+      else body.enqueue(Uint8Array.of(32));
+    }
+    const body = new ReadableStream({ pull }, { highWaterMark: 0 });
+    return new Response(body, { headers: { "api-supported-versions": "1" } });
+  });
+  const hub = new Hub("chat", "Endpoint=http://gateway;AccessKey=a", {
+    retrySeconds: 0,
+  });
+  await assert.rejects(hub.publish(ROOM, { text: "" }), {
+    name: "OutcomeUnknownError",
+    message: /no response in time/,
+  });
+});
+
+test("a hub warns when retries begin, at most every 30 seconds", async (t) => {
+  const { proxy, behindProxy } = await setUp(t);
+  const warn = t.mock.method(console, "warn", () => {});
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  const hub = behindProxy();
+  await hub.publish(ROOM, { text: "" });
+  assert.equal(warn.mock.callCount(), 0);
+  for (const [time, warnings] of [
+    [0, 1],
+    [29_999, 1],
+    [30_000, 2],
+  ]) {
+    now = time;
+    const statuses = [503, 503];
+    proxy.answers = () => statuses.shift();
+    await hub.publish(ROOM, { text: "" });
+    assert.equal(warn.mock.callCount(), warnings);
+  }
+  assert.match(warn.mock.calls[0].arguments[0], /127\.0\.0\.1.*status 503/);
+});
+
 test("a signal ends a call before, during and between its attempts", async (t) => {
   const { proxy, hub, behindProxy } = await setUp(t);
   const patient = behindProxy({ retrySeconds: Infinity });

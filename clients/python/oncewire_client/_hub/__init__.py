@@ -9,6 +9,7 @@ Requests:
     operations      what both forms share: tokens, publishing, history, subscriptions
     rest            signs a request, and retries it so that it takes effect once
     transport       waits for the network and for time, with or without asyncio
+    deadline        limits the time for a whole response
 
 Streams:
 

@@ -8,7 +8,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from .._threads import blocking, run_blocking
 from .handlers import AsyncHandler, AsyncHook, Handler, Hook, TaskWorker, ThreadWorker
 from .operations import MessageState, Operations
-from .rest import Listing, Rest
+from .rest import RETRY_SECONDS, Listing, Rest
 from .transport import AsyncTransport, BlockingTransport
 from .worker import GRACE_SECONDS, Options
 
@@ -21,8 +21,10 @@ class AsyncHub(Operations):
     so it can be a global.
 
     The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT
-    unless it is given. A call is retried for `retry_seconds`, which may be `math.inf`,
-    and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
+    unless it is given. A call is retried for `retry_seconds`, which is 10 by default
+    and may be `math.inf`. It takes effect at most once, and raises Refused, Unavailable
+    or OutcomeUnknown. An open stream is retried for at least 60 seconds, and a worker
+    for ever.
     """
 
     def __init__(
@@ -30,7 +32,7 @@ class AsyncHub(Operations):
         name: str,
         connection_string: str | None = None,
         *,
-        retry_seconds: float = 60,
+        retry_seconds: float = RETRY_SECONDS,
     ) -> None:
         super().__init__(Rest(name, connection_string, retry_seconds, AsyncTransport()))
 
@@ -123,7 +125,7 @@ class Hub:
         name: str,
         connection_string: str | None = None,
         *,
-        retry_seconds: float = 60,
+        retry_seconds: float = RETRY_SECONDS,
     ) -> None:
         self._rest = Rest(name, connection_string, retry_seconds, BlockingTransport())
         self._async = Operations(self._rest)

@@ -3,6 +3,7 @@
 import copy
 import email.utils
 import logging
+import math
 import os
 import random
 import re
@@ -18,12 +19,18 @@ import jwt
 
 from .._errors import UNKNOWN_PATH_CODE, OutcomeUnknown, Refused, Unavailable, refusal
 from .._message import from_json, to_json
+from .deadline import SLOW_BYTES_PER_SECOND, response_within
 from .transport import Transport
 
+# The default leaves a web request time to fail: gunicorn kills a worker after 30 s.
+RETRY_SECONDS = 10
+# An attempt of a call may take half of the time that is left, within these limits. So a
+# connection that has died in silence leaves time for another.
+RESPONSE_SECONDS_MIN = 5.0
 RESPONSE_SECONDS_MAX = 30.0
 CONNECT_SECONDS_MAX = 5.0
-# The speed of the slowest link that the gateway allows for.
-SLOW_BYTES_PER_SECOND = 10_000
+# A hub logs at most one warning in this time, however many calls fail.
+WARNING_INTERVAL_SECONDS = 30
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
 TOKEN_SECONDS = 60
@@ -66,8 +73,8 @@ class Rest:
         self.endpoint, self._key = _parse_connection_string(connection_string)
         self.hub = segment(hub)
         self.transport = transport
-        self._retry_seconds = retry_seconds
-        self._has_warned_of_route = False
+        self.retry_seconds = retry_seconds
+        self._warned_at = -math.inf
 
     def with_transport(self, transport: Transport) -> "Rest":
         rest = copy.copy(self)
@@ -112,12 +119,15 @@ class Rest:
         another process may have sent it before. A `body` is JSON unless it is bytes.
         `on_outage` is called if a connection is closed or refused, or gets a 5xx or
         somebody else's 404 or success.
+        Without `retry_seconds`, this is an application's call: the hub's time applies,
+        and limits each attempt in place of `response_seconds`.
         """
         url = self._url(path, query)
         content = body if body is None or isinstance(body, bytes) else to_json(body)
         may_repeat = may_repeat or method in ("GET", "HEAD")
+        is_call = retry_seconds is None
         deadline = time.monotonic() + (
-            self._retry_seconds if retry_seconds is None else retry_seconds
+            self.retry_seconds if retry_seconds is None else retry_seconds
         )
         backoff = BACKOFF_SECONDS_MIN
         is_in_doubt = identity is not None
@@ -127,13 +137,11 @@ class Rest:
             if not may_repeat and not is_in_doubt:
                 identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
             pause = backoff * random.uniform(0.5, 1)
+            all_headers = {**(headers or {}), **(identity or {})}
+            seconds = _attempt_seconds(deadline) if is_call else response_seconds
             try:
                 response = await self._attempt(
-                    method,
-                    url,
-                    content,
-                    {**(headers or {}), **(identity or {})},
-                    response_seconds,
+                    method, url, content, all_headers, seconds, is_call
                 )
             except httpx.RequestError as error:
                 problem = f"{type(error).__name__}: {error}"
@@ -143,7 +151,6 @@ class Rest:
             else:
                 refused = refusal(response)
                 if refused is None:
-                    self._has_warned_of_route = False
                     return response
                 if not _is_temporary(refused):
                     if is_in_doubt and not _is_conclusive(refused):
@@ -153,7 +160,7 @@ class Rest:
                 # Even after a 404: nginx sends one for a 502 if it lacks the error page.
                 may_have_run = refused.status != 429
                 if _is_misrouted(refused):
-                    self._warn_of_route(problem)
+                    self._warn_of_retry(problem)
                 if _is_outage(refused):
                     on_outage()
                 pause = max(pause, _retry_after(response))
@@ -162,17 +169,18 @@ class Rest:
                 is_in_doubt = True
             remaining = deadline - time.monotonic()
             if remaining > 0:
+                if is_call:
+                    self._warn_of_retry(problem)
                 await self._pause(min(pause, remaining), give_up)
             if remaining <= 0 or give_up():
                 failure = OutcomeUnknown if is_in_doubt else Unavailable
                 raise failure(f"{method} {url}: {problem}")
             backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
 
-    def _warn_of_route(self, problem: str) -> None:
-        """Warns once per outage, however many calls are waiting."""
-        if not self._has_warned_of_route:
-            self._has_warned_of_route = True
-            log.warning("%s responds with %s", self.endpoint, problem)
+    def _warn_of_retry(self, problem: str) -> None:
+        if time.monotonic() - self._warned_at >= WARNING_INTERVAL_SECONDS:
+            self._warned_at = time.monotonic()
+            log.warning("Retrying a call to %s: %s", self.endpoint, problem)
 
     async def _pause(self, seconds: float, give_up: Callable[[], bool]) -> None:
         """Returns early if the caller gives up, even during a long Retry-After."""
@@ -187,6 +195,7 @@ class Rest:
         content: bytes | None,
         headers: dict[str, str],
         response_seconds: float,
+        has_deadline: bool,
     ) -> httpx.Response:
         token = self.sign({"aud": str(url)}, datetime.now(UTC), TOKEN_SECONDS)
         headers = {
@@ -197,13 +206,13 @@ class Rest:
         # An upload leaves the socket's buffer long before it arrives, so the wait for
         # the response includes it.
         upload_seconds = len(content or b"") / SLOW_BYTES_PER_SECOND
-        timeout = httpx.Timeout(
-            response_seconds + upload_seconds,
-            connect=min(response_seconds, CONNECT_SECONDS_MAX),
-        )
-        return await self.transport.request(
-            method, url, content=content, headers=headers, timeout=timeout
-        )
+        seconds = response_seconds + upload_seconds
+        connect_seconds = min(response_seconds, CONNECT_SECONDS_MAX)
+        timeout = httpx.Timeout(seconds, connect=connect_seconds)
+        with response_within(seconds if has_deadline else math.inf):
+            return await self.transport.request(
+                method, url, content=content, headers=headers, timeout=timeout
+            )
 
 
 class Listing:
@@ -295,6 +304,11 @@ def _parse_connection_string(text: str) -> tuple[str, str]:
             raise ValueError("the connection string's Port must be a number")
         url = url.copy_with(port=int(fields["port"]))
     return str(url).rstrip("/"), fields["accesskey"]
+
+
+def _attempt_seconds(deadline: float) -> float:
+    half = (deadline - time.monotonic()) / 2
+    return min(max(half, RESPONSE_SECONDS_MIN), RESPONSE_SECONDS_MAX)
 
 
 def _is_temporary(refused: Refused) -> bool:

@@ -25,6 +25,8 @@ BUFFER_BYTES_MAX = 64 * 1024
 # A keepalive's response is also how a silent writer learns of Stop.
 KEEPALIVE_SECONDS = 1.0
 ABORT_SECONDS_MAX = 5.0
+# Giving up an open stream would waste all that was written, so it waits longer than a call.
+OPEN_RETRY_SECONDS_MIN = 60
 # Members see this instead of the exception's text, which may hold secrets.
 ABORT_MESSAGE = "The writer failed."
 
@@ -130,6 +132,9 @@ class StreamWriter:
 
     async def _append(self, fields: dict[str, Any], **limits: Any) -> None:
         if not self._lease:
+            if self._buffer.is_open:
+                seconds = max(self._rest.retry_seconds, OPEN_RETRY_SECONDS_MIN)
+                limits.setdefault("retry_seconds", seconds)
             await self._rest.send("POST", self._path, fields, **limits)
             return
         # An iterator may have ended early because its worker stops. The gateway would

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import httpx
 
 from .._threads import wait_in_loop
+from .deadline import limit_async_reads, limit_reads
 
 IDLE_CONNECTIONS_MAX = 20
 
@@ -32,7 +33,9 @@ class Transport(Protocol):
     async def request(
         self, method: str, url: httpx.URL, **options: Any
     ) -> httpx.Response:
-        """Makes one attempt, with the options and the errors of httpx."""
+        """Makes one attempt, with the options and the errors of httpx. Call it inside
+        `response_within`.
+        """
 
     async def sleep(self, seconds: float) -> None: ...
 
@@ -53,8 +56,10 @@ class AsyncTransport:
     async def request(
         self, method: str, url: httpx.URL, **options: Any
     ) -> httpx.Response:
+        extensions = {"trace": limit_async_reads}
         with _unlogged():
-            return await self._client(url).request(method, url, **options)
+            client = self._client(url)
+            return await client.request(method, url, extensions=extensions, **options)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -97,9 +102,10 @@ class BlockingTransport:
         if connections is None:
             connections = self._connections.setdefault(owner, _Connections())
         client = connections.take(url)
+        extensions = {"trace": limit_reads}
         try:
             with _unlogged():
-                return client.request(method, url, **options)
+                return client.request(method, url, extensions=extensions, **options)
         finally:
             connections.put_back(client)
 

@@ -24,10 +24,13 @@ const ATTEMPT_MS_MIN = 5_000;
 const ATTEMPT_MS_MAX = 30_000;
 
 /**
- * `fetch` does not reveal how far an upload has come, so an attempt also gets
- * the time that its body needs at this speed.
+ * An attempt also gets the time that its request and its response need at this
+ * speed. So a slow link works, but a response that trickles is given up.
  */
 const SLOW_BYTES_PER_MS = 10;
+
+/** A hub logs at most one warning in this time, however many calls fail. */
+const WARNING_INTERVAL_MS = 30_000;
 
 /**
  * The gateway gives these statuses without knowing what became of an earlier
@@ -77,8 +80,6 @@ interface Setback {
   problem: string;
   cause?: unknown;
   mayHaveRun: boolean;
-  /** True if somebody else has responded with a success or a 404. */
-  isForeign?: boolean;
   retryAfterMs?: number;
 }
 
@@ -88,7 +89,7 @@ export class Rest {
   readonly #retrySeconds: number;
   readonly #connectionString: string | undefined;
   #access: Access | undefined;
-  #hasWarnedOfRoute = false;
+  #warnedAt = -Infinity;
 
   constructor(
     hub: string,
@@ -129,10 +130,7 @@ export class Rest {
       // would expire during a long outage.
       if (!isRead && !isInDoubt) identity = identityOf(randomId(), new Date());
       const outcome = await this.#attempt(url, { ...call, identity }, deadline);
-      if ("text" in outcome) {
-        this.#hasWarnedOfRoute = false;
-        return outcome;
-      }
+      if ("text" in outcome) return outcome;
       if (!("problem" in outcome)) {
         if (!isInDoubt || isConclusive(outcome)) throw outcome;
         const message = `${method} ${url}: ${outcome.message}`;
@@ -140,13 +138,13 @@ export class Rest {
       }
 
       const { problem, cause, mayHaveRun, retryAfterMs = 0 } = outcome;
-      if (outcome.isForeign) this.#warnOfRoute(problem);
       if (mayHaveRun && !isRead) isInDoubt = true;
       const remainingMs = deadline - performance.now();
       if (remainingMs <= 0) {
         const Failure = isInDoubt ? OutcomeUnknownError : UnavailableError;
         throw new Failure(`${method} ${url}: ${problem}`, { cause });
       }
+      this.#warnOfRetry(problem);
       const pauseMs = Math.max(backoff(failures), retryAfterMs);
       await pause(Math.min(pauseMs, remainingMs), signal);
     }
@@ -175,12 +173,11 @@ export class Rest {
     }
   }
 
-  /** Warns once per outage, however many calls are waiting. */
-  #warnOfRoute(problem: string): void {
-    if (this.#hasWarnedOfRoute) return;
-    this.#hasWarnedOfRoute = true;
+  #warnOfRetry(problem: string): void {
+    if (performance.now() - this.#warnedAt < WARNING_INTERVAL_MS) return;
+    this.#warnedAt = performance.now();
     const { endpoint } = this.access;
-    console.warn(`oncewire-client: ${endpoint} responds with ${problem}`);
+    console.warn(`oncewire-client: retrying a call to ${endpoint}: ${problem}`);
   }
 
   #urlOf({ path, query = {} }: Call): string {
@@ -213,11 +210,15 @@ export class Rest {
     const onAbort = () => abort.abort();
     const attemptMs = attemptMsOf(deadline - performance.now());
     const onLate = () => abort.abort(new Error("no response in time"));
+    // `fetch` does not reveal how far an upload has come.
     const uploadMs = byteLength(body ?? "") / SLOW_BYTES_PER_MS;
+    let lateAt = performance.now() + attemptMs + uploadMs;
     let timer = setTimeout(onLate, attemptMs + uploadMs);
-    const onProgress = () => {
+    const onProgress = (bytes: number) => {
+      lateAt += bytes / SLOW_BYTES_PER_MS;
+      const leftMs = Math.max(lateAt - performance.now(), 0);
       clearTimeout(timer);
-      timer = setTimeout(onLate, attemptMs);
+      timer = setTimeout(onLate, Math.min(leftMs, attemptMs));
     };
     signal?.addEventListener("abort", onAbort);
     try {
@@ -306,7 +307,7 @@ function attemptMsOf(remainingMs: number): number {
 /** Like `response.text()`, but reports each chunk, if the runtime has streams. */
 async function textOf(
   response: Response,
-  onChunk: () => void,
+  onChunk: (bytes: number) => void,
 ): Promise<string> {
   const reader = response.body?.getReader?.();
   if (!reader) return response.text();
@@ -316,7 +317,7 @@ async function textOf(
     const { done, value } = await reader.read();
     if (done) return text + decoder.decode();
     text += decoder.decode(value, { stream: true });
-    onChunk();
+    onChunk(value.length);
   }
 }
 
@@ -343,7 +344,7 @@ function outcomeOf(
 function foreignSetback(status: number): Setback {
   const problem = describeForeign(status);
   // nginx sends a 404 in place of a 502 if it lacks the error page.
-  return { problem, mayHaveRun: true, isForeign: true };
+  return { problem, mayHaveRun: true };
 }
 
 /** Whether `fetch` has sent nothing, and no attempt ever will. */
