@@ -67,19 +67,21 @@ def encode_message(message: Message) -> dict[str, Any]:
     if not isinstance(message, Message):
         raise TypeError(f"expected a Message, not {type(message).__name__}")
     fields = {"group": message.group, **encode_data(message.data)}
-    if metadata := _metadata(message):
+    if metadata := _metadata(message.message_id, message.metadata):
         fields["metadata"] = metadata
     if message.ttl_seconds is not None:
         fields["ttlSeconds"] = message.ttl_seconds
     return fields
 
 
-def encode_send(message: Message) -> tuple[bytes, dict[str, str]]:
+def encode_send(
+    data: Any, message_id: str | None, metadata: Mapping[str, str] | None
+) -> tuple[bytes, dict[str, str]]:
     """Returns the body and the headers for `:send`, which tells whether the message is
     a duplicate. A transaction does not.
     """
     headers = {}
-    for key, value in _metadata(message).items():
+    for key, value in _metadata(message_id, metadata).items():
         is_safe = (
             re.fullmatch(r"[a-z0-9_.-]+", key)
             and re.fullmatch(r"[ -~]*", value)
@@ -91,17 +93,17 @@ def encode_send(message: Message) -> tuple[bytes, dict[str, str]]:
                 f"metadata {key!r} needs a lowercase key, and an ASCII value without commas or outer spaces"
             )
         headers[f"x-webpubsub-metadata-{key}"] = value
-    if isinstance(message.data, str):
-        return message.data.encode(), {
+    if isinstance(data, str):
+        return data.encode(), {
             **headers,
             "content-type": "text/plain; charset=utf-8",
         }
-    if isinstance(message.data, BINARY):
-        return bytes(message.data), {
+    if isinstance(data, BINARY):
+        return bytes(data), {
             **headers,
             "content-type": "application/octet-stream",
         }
-    return to_json(message.data), headers
+    return to_json(data), headers
 
 
 def encode_data(data: Any) -> dict[str, Any]:
@@ -174,12 +176,14 @@ _DECODER = json.JSONDecoder()
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
-def _metadata(message: Message) -> dict[str, str]:
-    metadata = dict(message.metadata or {})
-    if message.message_id is not None:
+def _metadata(
+    message_id: str | None, given: Mapping[str, str] | None
+) -> dict[str, str]:
+    metadata = dict(given or {})
+    if message_id is not None:
         # The gateway would take an empty id for none, and publish the message each
         # time.
-        if not isinstance(message.message_id, str) or not message.message_id:
+        if not isinstance(message_id, str) or not message_id:
             raise ValueError("message_id must be a string that is not empty")
-        metadata[MESSAGE_ID_KEY] = message.message_id
+        metadata[MESSAGE_ID_KEY] = message_id
     return metadata

@@ -13,7 +13,16 @@ import psycopg
 import pytest
 from malformed import publish_malformed
 from oncewire_client import Hub, Message
-from support import BINARY, PACKAGE, REPOSITORY, attempts_in, data_in, until
+from support import (
+    BINARY,
+    PACKAGE,
+    PATIENCE_SECONDS,
+    REPOSITORY,
+    attempts_in,
+    data_in,
+    until,
+)
+from websockets.sync.client import connect as open_socket
 
 
 class Reader:
@@ -86,6 +95,12 @@ def test_the_clients_page(reader):
     url, history = reader.output(".venv/bin/python publish.py")
     assert url.startswith(f"ws://{reader.address}/client/hubs/chat?access_token=")
     assert history == "[{'text': 'hello'}, 'one', 'two']"
+
+    reader.paste("send.py", "send_to_user")
+    with open_socket(url) as ada:
+        reader.output(".venv/bin/python send.py")
+        assert ada.recv(PATIENCE_SECONDS) == "Your export is ready"
+        assert ada.recv(PATIENCE_SECONDS) == '{"maintenanceInMinutes":5}'
 
     reader.paste("worker.py", "job.stream")
     reader.start(".venv/bin/python worker.py")

@@ -73,9 +73,8 @@ class Operations:
         """
         if user is not None and (not isinstance(user, str) or not user):
             raise ValueError("user must be a string that is not empty")
-        # The gateway would refuse the token.
-        if user is not None and (user in (".", "..") or user.strip() != user):
-            raise ValueError(f"{user!r} is not a valid user")
+        if user is not None:
+            _check_user(user)
         if not minutes > 0:
             raise ValueError("minutes must be more than 0")
         if issued_at is None:
@@ -109,7 +108,7 @@ class Operations:
         is signed after it, by this machine's clock. Raises Refused if the time is more
         than 300 seconds ahead of the gateway's.
         """
-        path = f"users/{segment(user)}/:revokeTokens"
+        path = f"{_user_path(user)}/:revokeTokens"
         if issued_before is None:
             cutoff = await self._end_of_this_millisecond()
         else:
@@ -133,21 +132,103 @@ class Operations:
         message_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
         ttl_seconds: int | None = None,
+        excluded: Iterable[str] = (),
     ) -> bool:
         """Publishes a message, with the arguments of `Message`. Returns False if the
         hub has already published its id.
 
         Raises PayloadMismatch if the id had other content. Metadata travels in headers
         here, so an uppercase key or a comma in a value is a ValueError.
+
+        `excluded` has the connection ids of members that must not get the message. It
+        then reaches only the other members that exist now, and history does not keep it.
         """
-        body, headers = encode_send(
-            Message(group, data, message_id=message_id, metadata=metadata)
-        )
-        query = {} if ttl_seconds is None else {"messageTtlSeconds": ttl_seconds}
-        response = await self._rest.send(
-            "POST", f"groups/{segment(group)}/:send", body, query=query, headers=headers
-        )
-        return "x-oncewire-duplicate" not in response.headers
+        path = f"groups/{segment(group)}/:send"
+        return await self._send(path, data, message_id, metadata, ttl_seconds, excluded)
+
+    async def send_to_user(
+        self,
+        user: str,
+        data: Any,
+        *,
+        message_id: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        ttl_seconds: int | None = None,
+    ) -> bool:
+        """Sends a message to all sessions of a user, such as each browser tab. The
+        other arguments and the result are those of `publish`.
+
+        It reaches only sessions that exist now, and succeeds if there are none. History
+        does not keep the message. For messages that must wait for an absent user,
+        publish to a group for each user.
+        """
+        path = f"{_user_path(user)}/:send"
+        return await self._send(path, data, message_id, metadata, ttl_seconds)
+
+    async def send_to_connection(
+        self,
+        connection_id: str,
+        data: Any,
+        *,
+        message_id: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        ttl_seconds: int | None = None,
+    ) -> bool:
+        """Like `send_to_user`, but for one session. If that session has ended, nobody
+        gets the message. History does not keep it.
+        """
+        path = f"connections/{segment(connection_id)}/:send"
+        return await self._send(path, data, message_id, metadata, ttl_seconds)
+
+    async def send_to_all(
+        self,
+        data: Any,
+        *,
+        message_id: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        ttl_seconds: int | None = None,
+        excluded: Iterable[str] = (),
+    ) -> bool:
+        """Like `send_to_user`, but for all sessions that the hub has now, except those
+        whose connection ids are `excluded`. History does not keep the message.
+        """
+        path = ":send"
+        return await self._send(path, data, message_id, metadata, ttl_seconds, excluded)
+
+    async def add_user_to_group(self, user: str, group: str) -> None:
+        """Adds the user's current sessions to a group. Raises NotFound if the user has
+        none.
+
+        A membership ends with its session, so a later session is not a member. To add
+        each new session, give `groups` to `client_url`.
+        """
+        await self._rest.send("PUT", f"{_user_path(user)}/groups/{segment(group)}")
+
+    async def remove_user_from_group(self, user: str, group: str) -> None:
+        """Removes the user's current sessions from a group.
+
+        This does not stop a client that has the role to join, or whose URL has the
+        group. To keep a user out, leave both out of new URLs, and call `revoke_tokens`.
+        """
+        await self._rest.send("DELETE", f"{_user_path(user)}/groups/{segment(group)}")
+
+    async def close_user_connections(
+        self, user: str, *, excluded: Iterable[str] = ()
+    ) -> None:
+        """Ends the user's current sessions, except those whose connection ids are
+        `excluded`.
+
+        A closed client may reconnect. To keep a user out, refuse them new URLs, and call
+        `revoke_tokens`.
+        """
+        path = f"{_user_path(user)}/:closeConnections"
+        await self._rest.send("POST", path, query=_excluding(excluded))
+
+    async def close_connection(self, connection_id: str) -> None:
+        """Ends one session, if it exists. The client may reconnect, as after
+        `close_user_connections`.
+        """
+        await self._rest.send("DELETE", f"connections/{segment(connection_id)}")
 
     async def transaction(
         self,
@@ -340,6 +421,24 @@ class Operations:
         await Worker.stop_all(self._rest)
         await self._rest.transport.close()
 
+    async def _send(
+        self,
+        path: str,
+        data: Any,
+        message_id: str | None,
+        metadata: Mapping[str, str] | None,
+        ttl_seconds: int | None,
+        excluded: Iterable[str] = (),
+    ) -> bool:
+        body, headers = encode_send(data, message_id, metadata)
+        query = _excluding(excluded)
+        if ttl_seconds is not None:
+            query["messageTtlSeconds"] = ttl_seconds
+        response = await self._rest.send(
+            "POST", path, body, query=query, headers=headers
+        )
+        return "x-oncewire-duplicate" not in response.headers
+
     async def _end_of_this_millisecond(self) -> datetime:
         """Waits for that time, and returns it. Tokens count whole milliseconds, so it
         separates those that were signed before this call from those signed after it.
@@ -367,6 +466,24 @@ class Operations:
 def _round_up(moment: datetime) -> datetime:
     """Rounds up to a whole millisecond."""
     return moment + (EPOCH - moment) % MILLISECOND
+
+
+def _check_user(user: str) -> None:
+    # The gateway would refuse a token for this user.
+    if user in (".", "..") or user.strip() != user:
+        raise ValueError(f"{user!r} is not a valid user")
+
+
+def _user_path(user: str) -> str:
+    path = f"users/{segment(user)}"
+    _check_user(user)
+    return path
+
+
+def _excluding(excluded: Iterable[str]) -> dict[str, Any]:
+    """Returns the query that leaves out these connection ids."""
+    ids = _strings("excluded", excluded)
+    return {"excluded": ids} if ids else {}
 
 
 def _subscription_path(name: str) -> str:

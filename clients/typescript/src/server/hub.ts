@@ -8,10 +8,12 @@ import type { StreamSource } from "../streams/stream_source.js";
 import type { Payload } from "../wire/payload.js";
 import { parseEndpoint } from "./access.js";
 import type { History, QueuedMessage, StoredMessage } from "./history.js";
-import { publishCall, transactionCall } from "./messages.js";
+import { publishCall, sendCall, transactionCall } from "./messages.js";
 import type * as Api from "./options.js";
 import { type Call, checkPath, Rest, segment } from "./rest.js";
 import { Writer } from "./stream.js";
+
+const SEND_OPTIONS = ["id", "metadata", "ttlSeconds", "signal"] as const;
 
 const SETTINGS = [
   "ackWaitSeconds",
@@ -111,9 +113,8 @@ export class Hub {
   ): Promise<void> {
     checkOptions(options, ["issuedBefore", "signal"]);
     const { issuedBefore = new Date(Date.now() + 1), signal } = options;
-    checkUser(user);
     checkDate("issuedBefore", issuedBefore);
-    const path = `users/${segment(user)}/:revokeTokens`;
+    const path = `${userPath(user)}/:revokeTokens`;
     const query = { issuedBefore: issuedBefore.toISOString() };
     // The tokens of the current millisecond are revoked too, so that must be over
     // before a client asks for a new one. A timer may fire a little early.
@@ -136,17 +137,121 @@ export class Hub {
    *
    * Metadata travels in headers here, so an uppercase key or a comma in a value
    * needs a transaction.
+   *
+   * With `excluded`, the message reaches only the other members that exist now.
+   * History does not keep it, and it can't be `{ protobuf }`.
    */
   async publish(
     group: string,
     data: Payload,
     options: Api.PublishOptions = {},
   ): Promise<{ duplicate: boolean }> {
-    checkOptions(options, ["id", "metadata", "ttlSeconds", "signal"]);
-    const { signal, ...message } = options;
-    const call = publishCall({ group, data, ...message });
-    const { headers } = await this.#track(this.#rest.send({ ...call, signal }));
-    return { duplicate: headers.has("x-oncewire-duplicate") };
+    checkOptions(options, [...SEND_OPTIONS, "excluded"]);
+    checkExcluded(options);
+    return this.#send(publishCall(group, data, options), options);
+  }
+
+  /**
+   * Sends a message to all sessions of a user, such as each browser tab. The
+   * options and the result are those of `publish`. It refuses `{ protobuf }`.
+   *
+   * It reaches only sessions that exist now, and succeeds if there are none.
+   * History does not keep the message. For messages that must wait for an absent
+   * user, publish to a group for each user.
+   */
+  async sendToUser(
+    user: string,
+    data: Payload,
+    options: Api.SendOptions = {},
+  ): Promise<{ duplicate: boolean }> {
+    checkOptions(options, SEND_OPTIONS);
+    const path = `${userPath(user)}/:send`;
+    return this.#send(sendCall(path, data, options), options);
+  }
+
+  /**
+   * Like `sendToUser`, but for the session with this connection id. If that
+   * session has ended, nobody gets the message. History does not keep it.
+   */
+  async sendToConnection(
+    id: string,
+    data: Payload,
+    options: Api.SendOptions = {},
+  ): Promise<{ duplicate: boolean }> {
+    checkOptions(options, SEND_OPTIONS);
+    const path = `connections/${segment(id)}/:send`;
+    return this.#send(sendCall(path, data, options), options);
+  }
+
+  /**
+   * Like `sendToUser`, but for all sessions that the hub has now, except the
+   * `excluded` ones. History does not keep the message.
+   */
+  async sendToAll(
+    data: Payload,
+    options: Api.PublishOptions = {},
+  ): Promise<{ duplicate: boolean }> {
+    checkOptions(options, [...SEND_OPTIONS, "excluded"]);
+    checkExcluded(options);
+    return this.#send(sendCall(":send", data, options), options);
+  }
+
+  /**
+   * Adds the user's current sessions to a group. The code is `NotFound` if the
+   * user has none.
+   *
+   * A membership ends with its session, so a later session is not a member. To
+   * add each new session, give `groups` to `clientUrl`.
+   */
+  async addUserToGroup(
+    user: string,
+    group: string,
+    options: Api.CallOptions = {},
+  ): Promise<void> {
+    const path = `${userPath(user)}/groups/${segment(group)}`;
+    await this.#json({ method: "PUT", path }, options);
+  }
+
+  /**
+   * Removes the user's current sessions from a group. This does not stop a
+   * client that has the role to join, or whose URL has the group. To keep a user
+   * out, leave both out of new URLs, and call `revokeTokens`.
+   */
+  async removeUserFromGroup(
+    user: string,
+    group: string,
+    options: Api.CallOptions = {},
+  ): Promise<void> {
+    const path = `${userPath(user)}/groups/${segment(group)}`;
+    await this.#json({ method: "DELETE", path }, options);
+  }
+
+  /**
+   * Ends the user's current sessions, except the `excluded` ones. A closed client
+   * may reconnect. To keep a user out, refuse them new URLs, and call
+   * `revokeTokens`.
+   */
+  async closeUserConnections(
+    user: string,
+    options: Api.ExcludeOptions = {},
+  ): Promise<void> {
+    checkOptions(options, ["excluded", "signal"]);
+    checkExcluded(options);
+    const { excluded, signal } = options;
+    const path = `${userPath(user)}/:closeConnections`;
+    await this.#json({ method: "POST", path, query: { excluded } }, { signal });
+  }
+
+  /**
+   * Ends the session with this connection id, if it exists. The client may
+   * reconnect, as after `closeUserConnections`.
+   */
+  async closeConnection(
+    id: string,
+    options: Api.CallOptions = {},
+  ): Promise<void> {
+    const path = `connections/${segment(id)}`;
+    await this.#json({ method: "DELETE", path }, options);
   }
 
   /**
@@ -381,6 +486,14 @@ export class Hub {
     await Promise.allSettled(this.#calls);
   }
 
+  async #send(
+    call: Call,
+    { signal }: Api.CallOptions,
+  ): Promise<{ duplicate: boolean }> {
+    const { headers } = await this.#track(this.#rest.send({ ...call, signal }));
+    return { duplicate: headers.has("x-oncewire-duplicate") };
+  }
+
   #json(call: Call, options: Api.CallOptions): Promise<any> {
     checkOptions(options, ["signal"]);
     return this.#track(this.#rest.json({ ...call, signal: options.signal }));
@@ -403,6 +516,11 @@ export class Hub {
   }
 }
 
+function userPath(user: string): string {
+  checkUser(user);
+  return `users/${segment(user)}`;
+}
+
 function messagesPath(group: string): string {
   return `groups/${segment(group)}/messages`;
 }
@@ -423,6 +541,10 @@ function checkUser(user: string): void {
   if ([".", ".."].includes(user) || user.trim() !== user) {
     throw new TypeError(`${JSON.stringify(user)} is not a valid user`);
   }
+}
+
+function checkExcluded({ excluded = [] }: Api.ExcludeOptions): void {
+  checkStrings("excluded", excluded);
 }
 
 function checkDate(name: string, date: Date): void {

@@ -1,10 +1,10 @@
-/** The requests that publish messages. */
+/** The requests that publish or send messages. */
 import { checkOptions } from "../base/arguments.js";
 import { MESSAGE_ID_KEY, toPublish } from "../translator.js";
 import type { Metadata, Publish } from "../wire/frames.js";
-import { toBytes } from "../wire/payload.js";
+import { type Payload, toBytes } from "../wire/payload.js";
 import { checkMetadata, validate } from "../wire/validation.js";
-import type { Message, TransactionOptions } from "./options.js";
+import type { Message, PublishOptions, TransactionOptions } from "./options.js";
 import { type Call, identityOf, segment } from "./rest.js";
 
 const CONTENT_TYPES = {
@@ -14,19 +14,43 @@ const CONTENT_TYPES = {
 };
 
 /** `:send` tells whether a message is a duplicate. A transaction does not. */
-export function publishCall(message: Message): Call {
-  const { group, dataType, data, metadata, ttlSeconds } = encode(message);
-  if (dataType === "protobuf") {
-    if (message.id === undefined) return transactionCall([message], {});
+export function publishCall(
+  group: string,
+  data: Payload,
+  options: PublishOptions,
+): Call {
+  const { id, metadata, ttlSeconds, excluded } = options;
+  if (data?.protobuf === undefined || excluded !== undefined) {
+    return sendCall(`groups/${segment(group)}/:send`, data, options);
+  }
+  if (id !== undefined) {
     throw new TypeError("{ protobuf } can have an id only in a transaction");
+  }
+  return transactionCall([{ group, data, metadata, ttlSeconds }], {});
+}
+
+/** `path` is that of a `:send`, and so names the receivers. */
+export function sendCall(
+  path: string,
+  payload: Payload,
+  options: PublishOptions,
+): Call {
+  // The checks of a publish apply, and none of them depends on the group.
+  const publish = toPublish("", payload, options);
+  validate({ type: "sendToGroup", ...publish });
+  const { dataType, data, metadata, ttlSeconds } = publish;
+  if (dataType === "protobuf") {
+    throw new TypeError(
+      "{ protobuf } can go only to a whole group, without excluded; use { binary }",
+    );
   }
   let body = data as Call["body"];
   if (dataType === "json") body = JSON.stringify(data);
   if (dataType === "binary") body = toBytes(data) as Call["body"];
   return {
     method: "POST",
-    path: `groups/${segment(group)}/:send`,
-    query: { messageTtlSeconds: ttlSeconds },
+    path,
+    query: { messageTtlSeconds: ttlSeconds, excluded: options.excluded },
     headers: {
       "content-type": CONTENT_TYPES[dataType!],
       ...headersOf(metadata),

@@ -65,7 +65,14 @@ export interface MessageOptions {
   ttlSeconds?: number;
 }
 
-export interface PublishOptions extends MessageOptions, CallOptions {}
+export interface SendOptions extends MessageOptions, CallOptions {}
+
+export interface ExcludeOptions extends CallOptions {
+  /** The connection ids that the call leaves out. These are not user ids. */
+  excluded?: readonly string[];
+}
+
+export interface PublishOptions extends SendOptions, ExcludeOptions {}
 
 /** A message of a transaction. */
 export interface Message extends MessageOptions {

@@ -58,7 +58,8 @@ export interface Call {
   method: string;
   /** Below the hub, and percent-encoded. Empty for the hub itself. */
   path: string;
-  query?: Record<string, string | number | undefined>;
+  /** An array repeats its parameter. */
+  query?: Record<string, string | number | readonly string[] | undefined>;
   /** JSON, unless `headers` has another content type. */
   body?: string | Uint8Array<ArrayBuffer>;
   headers?: HeaderValues;
@@ -183,7 +184,9 @@ export class Rest {
   #urlOf({ path, query = {} }: Call): string {
     const url = new URL(`${this.access.endpoint}/api/hubs/${this.hub}/${path}`);
     for (const [name, value] of Object.entries(query)) {
-      if (value !== undefined) url.searchParams.set(name, String(value));
+      for (const one of [value].flat()) {
+        if (one !== undefined) url.searchParams.append(name, String(one));
+      }
     }
     return url.href;
   }
