@@ -107,6 +107,7 @@ def test_a_get_url_that_hangs_is_called_again(device, short_backoff):
 def test_any_error_of_the_library_is_retried(device, caplog, monkeypatch):
     # websockets raises ImportError, because it needs another package for SOCKS.
     with monkeypatch.context() as patch:
+        patch.setattr("oncewire_client._client.socket.is_loopback", lambda host: False)
         patch.setenv("ws_proxy", "socks5://127.0.0.1:1")
         patch.setenv("no_proxy", "")
         client = device.start()

@@ -6,10 +6,12 @@ socket whenever the machine wakes from sleep.
 
 import logging
 from typing import cast
+from urllib.parse import urlsplit
 
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.typing import Subprotocol
 
+from .._loopback import is_loopback
 from .helpers import divert_records
 
 SUBPROTOCOL = Subprotocol("json.reliable.webpubsub.azure.v1")
@@ -42,8 +44,11 @@ class Socket(ClientConnection):
 
 
 async def dial(address: str, seconds: float) -> Socket:
+    host = urlsplit(address).hostname or ""
     socket = await connect(
         address,
+        # True stands for the proxy that the environment names.
+        proxy=None if is_loopback(host) else True,
         subprotocols=[SUBPROTOCOL],
         open_timeout=seconds,
         happy_eyeballs_delay=NEXT_ADDRESS_SECONDS,

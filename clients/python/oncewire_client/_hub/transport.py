@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 import httpx
 
+from .._loopback import is_loopback
 from .._threads import wait_in_loop
 from .deadline import limit_async_reads, limit_reads
 
@@ -82,7 +83,7 @@ class AsyncTransport:
             limits = httpx.Limits(
                 max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX
             )
-            self._clients[loop] = httpx.AsyncClient(limits=limits, verify=_tls_for(url))
+            self._clients[loop] = httpx.AsyncClient(limits=limits, **_settings_for(url))
         return self._clients[loop]
 
 
@@ -133,7 +134,7 @@ class _Connections:
     def take(self, url: httpx.URL) -> httpx.Client:
         with contextlib.suppress(IndexError):
             return self._idle.pop()
-        return httpx.Client(verify=_tls_for(url))
+        return httpx.Client(**_settings_for(url))
 
     def put_back(self, client: httpx.Client) -> None:
         if self._is_closed or len(self._idle) >= IDLE_CONNECTIONS_MAX:
@@ -155,6 +156,11 @@ def _unlogged() -> Iterator[None]:
         yield
     finally:
         _is_our_request.set(False)
+
+
+def _settings_for(url: httpx.URL) -> dict[str, Any]:
+    # With `trust_env`, httpx uses the proxies that the environment names.
+    return {"verify": _tls_for(url), "trust_env": not is_loopback(url.host)}
 
 
 def _tls_for(url: httpx.URL) -> ssl.SSLContext:
