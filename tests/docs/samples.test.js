@@ -582,7 +582,15 @@ test("the sample for a repeated job outlasts an outage that its publish does not
 test("the sample's trace continues in its worker", async (t) => {
   const { reader, env } = await withOurClients(t);
   const guide = page("docs/operations/traces.md");
-  await reader.paste("shop.py", guide.block("python"));
+  // A web framework's instrumentation does this for a request with these headers.
+  const request = `from opentelemetry import context, propagate
+context.attach(propagate.extract({
+    "traceparent": "00-${"1".repeat(32)}-${"2".repeat(16)}-01",
+    "tracestate": "a=1,b=2",
+    "baggage": "a=1,b=2",
+}))
+`;
+  await reader.paste("shop.py", request + guide.block("python"));
   const shop = reader.run("python shop.py", { env });
   await shop.printed(/^worker/);
   assert.match(shop.lines.join(), /^publisher (?!0{32})(\w{32}),worker \1$/);
