@@ -90,7 +90,7 @@ def encode_send(
         # The gateway keeps only the text after a header's last comma, except in an id.
         if not is_safe or ("," in value and key != MESSAGE_ID_KEY):
             raise ValueError(
-                f"metadata {key!r} needs a lowercase key, and an ASCII value without commas or outer spaces"
+                f"metadata {key!r} needs a lowercase ASCII key, and an ASCII value without commas or outer spaces"
             )
         headers[f"x-webpubsub-metadata-{key}"] = value
     if isinstance(data, str):

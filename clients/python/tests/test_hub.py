@@ -299,6 +299,17 @@ def test_bad_arguments_are_errors(hub):
     assert data_in(hub, "room.1") == []
 
 
+def test_the_error_for_an_accent_in_metadata_says_ascii(hub, device):
+    client = device.start()
+    for metadata in ({"name": "Zoë"}, {"clé": "a"}):
+        with pytest.raises(ValueError, match="ASCII"):
+            hub.publish("room.1", 1, metadata=metadata)
+        with pytest.raises(Refused, match="ASCII"):
+            hub.transaction([Message("room.1", 1, metadata=metadata)])
+        with pytest.raises(Refused, match="ASCII"):
+            client.publish("plain", 1, metadata=metadata)
+
+
 def test_no_error_shows_the_key(connect, gateway):
     key = "a-wrong-key-" * 4
     for error, text in [

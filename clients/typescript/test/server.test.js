@@ -361,6 +361,18 @@ test("a hub warns when retries begin, at most every 30 seconds", async (t) => {
   assert.match(warn.mock.calls[0].arguments[0], /127\.0\.0\.1.*status 503/);
 });
 
+test("the errors for an ArrayBuffer and for accents in metadata say what is allowed", async (t) => {
+  const { gateway, hub } = await setUp(t);
+  for (const sender of [hub, await connect(t, gateway)]) {
+    const binary = new ArrayBuffer(1);
+    await assert.rejects(sender.publish(ROOM, { binary }), /Uint8Array/);
+    for (const metadata of [{ name: "Zoë" }, { clé: "a" }]) {
+      const publishing = sender.publish(ROOM, { text: "" }, { metadata });
+      await assert.rejects(publishing, /ASCII/);
+    }
+  }
+});
+
 test("a signal ends a call before, during and between its attempts", async (t) => {
   const { proxy, hub, behindProxy } = await setUp(t);
   const patient = behindProxy({ retrySeconds: Infinity });

@@ -113,7 +113,7 @@ function checkData({ dataType, data }: Content): void {
   // Without data, a message that has metadata would arrive as an empty text.
   check(
     dataType,
-    "the data must be one of { text }, { json }, { binary } and { protobuf }, without other properties, and JSON must not be null",
+    "the data must be one of { text }, { json }, { binary } and { protobuf }, without other properties, and JSON must not be null; bytes must be a Uint8Array",
   );
   // In JSON, the gateway takes any bytes, and some members get them as binary.
   check(
@@ -135,7 +135,7 @@ export function checkMetadata(metadata: Metadata = {}): void {
   for (const [key, value] of Object.entries(metadata)) {
     check(
       METADATA_KEY.test(key),
-      "a metadata key must be a valid HTTP header name of up to 256 characters",
+      "a metadata key must be a valid HTTP header name of up to 256 ASCII characters",
     );
     check(
       METADATA_VALUE.test(value),

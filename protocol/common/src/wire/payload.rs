@@ -104,10 +104,14 @@ pub fn unshare(bytes: Bytes) -> Bytes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
     /// A key is empty, too long, or has a character that an HTTP header name may not have.
-    #[error("a metadata key is invalid")]
+    #[error(
+        "a metadata key must be a valid HTTP header name of up to {METADATA_KEY_BYTES_MAX} ASCII characters"
+    )]
     Key,
     /// A value is too long or not ASCII.
-    #[error("a metadata value is invalid")]
+    #[error(
+        "a metadata value or message id must be up to {METADATA_VALUE_BYTES_MAX} ASCII characters"
+    )]
     Value,
     /// A key occurs twice.
     #[error("duplicate metadata key")]
