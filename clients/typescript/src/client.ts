@@ -2,7 +2,7 @@
  * The client: its public methods, and the life of its session from the start to
  * the stop.
  */
-import { checkOptions } from "./base/arguments.js";
+import { checkOptions, checkRewind } from "./base/arguments.js";
 import {
   cancellable,
   deferred,
@@ -42,7 +42,11 @@ import type * as Api from "./options.js";
 import { MESSAGE_OPTIONS, publishRequest } from "./publish.js";
 import { Reporter } from "./reporter.js";
 import type { Request, SubmitOptions } from "./requests/request.js";
-import { Requests, STATE_KEY } from "./requests/requests.js";
+import {
+  Requests,
+  STATE_KEY,
+  refuseStoredRewind,
+} from "./requests/requests.js";
 import { Tombstones } from "./requests/tombstones.js";
 import { Router } from "./router.js";
 import { type Settings, settingsOf } from "./settings.js";
@@ -151,7 +155,8 @@ export class OncewireClient {
         messageBytesMax: () => this.#session.messageBytesMax,
         intercept: (request, response) =>
           this.#joinRetries.intercept(request, response),
-        onOutcome: (request, response) => this.#onOutcome(request, response),
+        onOutcome: (request, response) =>
+          this.#router.onOutcome(request, response),
       },
       settings.maxOutstanding,
     );
@@ -299,15 +304,15 @@ export class OncewireClient {
 
   /**
    * Joins a group for `messages()`. A member that asks for a `rewind` gets
-   * those messages again, unless it has `acknowledge: "processed"`: then a
-   * `rewind` counts only at the store's first join of the group. Rejects with a
-   * `TypeError` while the group has an open handle.
+   * those messages again. Rejects with a `TypeError` while the group has an open
+   * handle, or if a client with `acknowledge: "processed"` asks for a `rewind`.
    */
   async join(
     group: string,
     options: JoinOptions = {},
   ): Promise<Api.JoinResult> {
     checkOptions(options, ["rewind", "metadata"]);
+    checkRewind(options.rewind, this.#settings.acknowledge);
     this.#checkRunning();
     const { position, rewound, rewoundAfter, complete } =
       await this.#groups.join(group, options);
@@ -587,6 +592,7 @@ export class OncewireClient {
     const watermark = await this.#settings.watermark?.();
     // An invalid one must throw before anything has changed.
     if (watermark) parseWatermark(watermark);
+    if (this.#settings.acknowledge === "processed") refuseStoredRewind(stored);
 
     const url = this.#urls.latest;
     this.#session.restore(stored, url);
@@ -720,15 +726,6 @@ export class OncewireClient {
     if (frame.type !== "system") return;
     if (frame.event === "connected") this.#onConnected(frame);
     if (frame.event === "renewed") this.#renewal.onRenewed(frame);
-  }
-
-  #onOutcome(request: Request, response: Response): void {
-    this.#router.onOutcome(request, response);
-    if (this.#settings.acknowledge !== "processed") return;
-    // The store must know that a rewind has counted before any of it is committed.
-    if (response.rewound && !request.isRejoin) {
-      this.#router.holdUntil(this.#journal.flush());
-    }
   }
 
   #onConnected(frame: ConnectedFrame): void {

@@ -51,15 +51,16 @@ export interface ClientOptions {
   store?: Store;
   /**
    * When a message is acknowledged: when `messages()` gives it out (`received`,
-   * the default), or when the application calls `message.processed()`.
+   * the default), or when the application calls `message.processed()`. With
+   * `processed`, a `rewind` in a join or in the URL is a `TypeError`.
    */
   acknowledge?: "received" | "processed";
   /**
    * Returns the last `message.watermark` that the application has committed to
    * its own database, if any. `start` calls it once, and the messages up to
    * that one are not given out again. If it is of another store, each group
-   * reports a gap when it is first read, also by a later client, and no `rewind`
-   * counts. It needs `acknowledge: "processed"`.
+   * reports a gap when it is first read, also by a later client. It needs
+   * `acknowledge: "processed"`.
    */
   watermark?(): string | null | undefined | Promise<string | null | undefined>;
   /**

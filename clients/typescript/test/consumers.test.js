@@ -7,6 +7,7 @@ import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
 import { Gateway } from "../../../tests/support/js/gateway.js";
+import { fetchRest } from "../../../tests/support/js/service.js";
 import { Relay } from "./support/relay.js";
 import {
   clientOf,
@@ -142,6 +143,12 @@ class Consumer {
       void message.processed();
     }
   }
+}
+
+async function entriesOf(store) {
+  const entries = new Map(await store.open());
+  await store.close();
+  return entries;
 }
 
 /** Returns a consumer that has processed the orders 1 and 2. */
@@ -306,184 +313,89 @@ test("a consumer that is killed as soon as its join returns continues from there
 });
 
 describe("a consumer's rewind", CONCURRENT, () => {
-  const REWIND = { rewind: 100 };
+  const REFUSAL = {
+    name: "TypeError",
+    message: /can't rewind.*durable subscription.*hub\.history/,
+  };
 
-  for (const way of ["suspend", "close", "expire"]) {
-    test(`counts only at the first join, after ${way}`, async (t) => {
-      const consumer = await Consumer.create(t);
-      await consumer.send(1, 2);
-      await consumer.start();
-      assert.equal((await consumer.join(REWIND)).rewound, 2);
-      await consumer.send(3);
-      await consumer.assertOrders(numbers(3));
-      await consumer.stop(way);
-      await consumer.send(4);
-      await consumer.start();
-      await consumer.join(REWIND);
-      await consumer.send(5);
-      await consumer.assertOrders(numbers(5));
-      assert.deepEqual(consumer.gaps, []);
-    });
-  }
-
-  test("counts once if two joins are under way", async (t) => {
+  test("is refused in a join, which is not sent", async (t) => {
     const consumer = await Consumer.create(t);
-    await consumer.send(1, 2);
+    await consumer.send(1);
     await consumer.start();
-    await Promise.all([consumer.join(REWIND), consumer.join(REWIND)]);
-    await consumer.send(3);
-    await consumer.assertOrders(numbers(3));
+    for (const rewind of [100, 0, "15m", "epoch"]) {
+      await assert.rejects(consumer.join({ rewind }), REFUSAL);
+    }
+    assert.deepEqual(consumer.client.frames("ack"), []);
+    await consumer.join({ rewind: undefined });
+    await consumer.send(2);
+    await consumer.assertOrders([2]);
+  });
+
+  test("is refused in the URL, with a new store and with a used one", async (t) => {
+    const consumer = await Consumer.create(t, { how: "the token" });
+    for (const order of [1, 2]) {
+      consumer.query = "&oncewire_rewind=100";
+      await assert.rejects(consumer.start(), REFUSAL);
+      consumer.query = "";
+      await consumer.start();
+      await consumer.send(order);
+      await consumer.assertOrders(numbers(order));
+      await consumer.stop();
+    }
     assert.deepEqual(consumer.gaps, []);
   });
 
-  test("still counts after a join that was refused", async (t) => {
-    const consumer = await Consumer.create(t);
-    await consumer.send(1, 2);
-    consumer.allowed = [consumer.other];
-    await consumer.start();
-    await assert.rejects(consumer.join(REWIND), FORBIDDEN);
-    await consumer.allow([consumer.group]);
-    await consumer.join(REWIND);
-    await consumer.assertOrders([1, 2]);
-  });
-
-  test("repeats nothing after a leave, and reports what it leaves out", async (t) => {
-    const consumer = await afterTwoOrders(t);
-    await consumer.client.leave(consumer.group);
-    await consumer.stop();
-    await consumer.send(3);
-    await consumer.start();
-    const { rewound, complete } = await consumer.join(REWIND);
-    await consumer.send(4);
-    await consumer.assertOrders([1, 2, 4]);
-    assert.deepEqual([rewound, complete], [0, false]);
-  });
-
-  test("repeats nothing that the token's group has brought", async (t) => {
-    const consumer = await afterTwoOrders(t, { how: "the token" });
-    await consumer.stop();
-    consumer.how = "both";
-    await consumer.start();
-    await consumer.join(REWIND);
-    await consumer.send(3);
-    await consumer.assertOrders(numbers(3));
-  });
-
-  /** Joins a token's group. The gateway gets that join after `send`, whose last order is 3. */
-  async function joinAfter(consumer, options, send) {
-    await consumer.start();
-    let isSent = false;
-    consumer.relay.up = (frame) => {
-      if (frame.type !== "joinGroup") return frame;
-      isSent = true;
-    };
-    const joined = consumer.join(options);
-    await until("the join's frame", () => isSent);
-    await send();
-    await until("the order 3", () => consumer.hasReceived(3));
-    consumer.relay.mend();
-    consumer.relay.cut();
-    await joined;
+  for (const isStoreLost of [false, true]) {
+    test(`from the server repeats nothing, with ${isStoreLost ? "a new" : "the same"} store`, async (t) => {
+      const consumer = await Consumer.create(t);
+      const { group } = consumer;
+      const startAndAdd = async () => {
+        await consumer.start();
+        const path = `groups/${group}/connections/${consumer.client.connectionId}`;
+        await fetchRest(gateway, "PUT", `chat/${path}?rewind=100`);
+      };
+      await consumer.send(1, 2);
+      await startAndAdd();
+      await consumer.assertOrders([1, 2]);
+      await consumer.stop("expire");
+      await consumer.send(3);
+      if (isStoreLost) consumer.store = memoryStore();
+      await startAndAdd();
+      await consumer.send(4);
+      await consumer.assertOrders(isStoreLost ? [1, 2, 4] : numbers(4));
+      assert.deepEqual(consumer.gaps, isStoreLost ? [group] : []);
+    });
   }
 
-  test("is not overtaken by a live message of the token's group", async (t) => {
-    const consumer = await Consumer.create(t, { how: "both" });
+  test("that a store has yet to send is refused, and the store is unchanged", async (t) => {
+    const consumer = await afterTwoOrders(t);
+    await consumer.stop();
+    const { store, group } = consumer;
+    const frame = { type: "joinGroup", group, rewind: "100", ackId: 9 };
+    await store.write(new Map([["request/9", JSON.stringify({ frame })]]));
+    const entries = await entriesOf(store);
+    await assert.rejects(consumer.start(), {
+      name: "StoreError",
+      message: /unanswered join with a rewind/,
+    });
+    assert.deepEqual(await entriesOf(store), entries);
+  });
+
+  test("that an earlier version has begun is not overtaken by a live message", async (t) => {
+    const consumer = await Consumer.create(t, { how: "the token" });
     await consumer.send(1, 2);
-    await joinAfter(consumer, REWIND, () => consumer.send(3));
+    await consumer.start();
+    await until("no request", () => consumer.client.outstanding === 0);
+    await consumer.stop();
+    await consumer.send(3);
+    // That version has stored such a place at the ack of `join`.
+    const key = `place/${consumer.group}`;
+    const place = JSON.parse((await entriesOf(consumer.store)).get(key));
+    const begun = { ...place, rewind: "100", seen: place.revision };
+    await consumer.store.write(new Map([[key, JSON.stringify(begun)]]));
+    await consumer.start();
     await consumer.send(4);
     await consumer.assertOrders(numbers(4));
-    assert.deepEqual(consumer.gaps, []);
-  });
-
-  for (const rewind of [100, 3, "15m"]) {
-    test(`of ${rewind} is no gap if it begins with the first live message of the token's group`, async (t) => {
-      const consumer = await Consumer.create(t, { how: "both" });
-      await joinAfter(consumer, { rewind }, () => consumer.send(1, 2, 3));
-      await consumer.send(4);
-      await consumer.assertOrders(numbers(4));
-      assert.deepEqual(consumer.gaps, []);
-    });
-  }
-
-  for (const isTransaction of [false, true]) {
-    test(`is a gap if it lacks a live message of the token's group${isTransaction ? ", also within a transaction" : ""}`, async (t) => {
-      const consumer = await Consumer.create(t, { how: "both" });
-      const { group } = consumer;
-      const messages = numbers(3).map((json) => ({ group, data: { json } }));
-      await joinAfter(consumer, { rewind: 2 }, () =>
-        isTransaction ? hub.transaction(messages) : consumer.send(1, 2, 3),
-      );
-      await consumer.send(4);
-      await consumer.assertOrders([2, 3, 4]);
-      assert.deepEqual(consumer.gaps, [group]);
-    });
-  }
-
-  test("repeats nothing if the client stops before its store has the first commit", async (t) => {
-    const consumer = await Consumer.create(t);
-    await consumer.send(1, 2);
-    const { store } = consumer;
-    const afterKill = memoryStore();
-    const write = store.write;
-    store.write = async (changes) => {
-      await sleep(50);
-      if (consumer.orders.length === 0) await afterKill.write(changes);
-      await write(changes);
-    };
-    await consumer.start();
-    await consumer.join(REWIND);
-    await consumer.assertOrders([1, 2]);
-    await consumer.stop("expire");
-
-    consumer.store = afterKill;
-    await consumer.start();
-    await consumer.join(REWIND);
-    await consumer.send(3);
-    await consumer.assertOrders(numbers(3));
-    assert.deepEqual(consumer.gaps, []);
-  });
-
-  test("is a gap in every group once the store has read 10,000 groups", async (t) => {
-    for (const [groupCount, rewound] of [
-      [9_999, 1],
-      [10_000, 0],
-    ]) {
-      const consumer = await afterTwoOrders(t);
-      await consumer.client.leave(consumer.group);
-      await consumer.stop();
-      const keys = numbers(groupCount - 1).map((number) => `begun/${number}`);
-      await consumer.store.write(new Map(keys.map((key) => [key, "true"])));
-      await hub.publish(consumer.other, { json: 3 });
-      await consumer.start();
-      const first = await consumer.join(REWIND, consumer.other);
-      assert.equal(first.rewound, rewound);
-      const again = await consumer.join(REWIND);
-      assert.deepEqual([again.rewound, again.complete], [0, false]);
-    }
-  });
-
-  test("in its URL counts only for the first store", async (t) => {
-    const consumer = await Consumer.create(t, { how: "the token" });
-    consumer.query = "&oncewire_rewind=100";
-    await consumer.send(1, 2);
-    await consumer.start();
-    await consumer.assertOrders([1, 2]);
-    await consumer.stop("close");
-    consumer.store = memoryStore();
-    await consumer.start();
-    await consumer.send(3);
-    await consumer.assertOrders(numbers(3));
-    assert.ok(consumer.gaps.includes(consumer.group));
-  });
-
-  test("repeats nothing that was processed with a lost store", async (t) => {
-    const consumer = await afterTwoOrders(t);
-    await consumer.stop("close");
-    consumer.store = memoryStore();
-    await consumer.start();
-    assert.equal((await consumer.join(REWIND)).complete, false);
-    await consumer.send(3);
-    await consumer.assertOrders(numbers(3));
   });
 });
 

@@ -23,3 +23,11 @@ export function checkOptions<
     }
   }
 }
+
+/** Throws a `TypeError` if a consumer asks for a rewind, which could repeat messages. */
+export function checkRewind(rewind: unknown, acknowledge: string): void {
+  if (rewind === undefined || acknowledge !== "processed") return;
+  throw new TypeError(
+    'a client with acknowledge: "processed" can\'t rewind, in a join or in its URL. Use a durable subscription (client.work), or read earlier messages on your server with hub.history',
+  );
+}

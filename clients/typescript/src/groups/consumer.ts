@@ -14,10 +14,7 @@ export class Consumer {
   readonly #journal: Journal;
   /** True if the application has processed messages with another store. */
   #isStoreLost = false;
-  /**
-   * The groups that it has begun to read. That takes a join or a message, but after
-   * a lost store it takes the group's gap.
-   */
+  /** The groups that have had their gap since then. */
   readonly #begun = new Set<string>();
 
   constructor(journal: Journal) {
@@ -27,16 +24,6 @@ export class Consumer {
   restore(stored: Stored): void {
     this.#isStoreLost = stored.get(STORE_LOST_KEY) === true;
     for (const [group] of stored.list(BEGUN_KEY_PREFIX)) this.#begun.add(group);
-  }
-
-  /** False if a rewind could bring a message that has been processed. */
-  mayRewind(group: string): boolean {
-    if (this.#isStoreLost || this.#begun.size >= GROUPS_MAX) return false;
-    return !this.#begun.has(group);
-  }
-
-  onBegun(group: string): void {
-    if (!this.#isStoreLost) this.#add(group);
   }
 
   /**
@@ -55,13 +42,10 @@ export class Consumer {
   /** After `onStoreLost`, returns true once for each group. */
   takeLostStoreGap(group: string): boolean {
     if (!this.#isStoreLost || this.#begun.has(group)) return false;
-    this.#add(group);
+    if (this.#begun.size < GROUPS_MAX) {
+      this.#begun.add(group);
+      this.#journal.set(BEGUN_KEY_PREFIX + group, true);
+    }
     return true;
-  }
-
-  #add(group: string): void {
-    if (this.#begun.has(group) || this.#begun.size >= GROUPS_MAX) return;
-    this.#begun.add(group);
-    this.#journal.set(BEGUN_KEY_PREFIX + group, true);
   }
 }

@@ -169,12 +169,7 @@ export class Groups {
   async join(name: string, options: JoinOptions): Promise<Response> {
     if (this.#memberships.get(name)?.hasHandles) throw mixedUseOf(name);
     const { consumer, requests } = this.#context;
-    const frame = joinFrame(name, options);
-    // A consumer continues a joined group from its place instead.
-    if (consumer && this.#memberships.get(name)?.isJoined) {
-      frame.rewind = undefined;
-    }
-    const request = requests.submit(frame);
+    const request = requests.submit(joinFrame(name, options));
     const membership = this.#membership(name);
     membership.joinMessages(request);
     const response = await request.result.promise;

@@ -22,6 +22,7 @@ import type { DueGap, Gaps } from "./gaps.js";
 import { groupOf, joinFrame, optionsOf } from "./join.js";
 import { PendingGap } from "./pending_gap.js";
 import {
+  awaitsContinuation,
   continuationOf,
   isBeyond,
   parsePosition,
@@ -140,11 +141,6 @@ export class Membership {
     return this.#isNamed || this.#joinedFor === "messages";
   }
 
-  /** True once the next sessions and clients continue the group for `join`. */
-  get isJoined(): boolean {
-    return this.#joinedFor === "messages";
-  }
-
   get #isJoining(): boolean {
     return this.#readers.joins.size > 0;
   }
@@ -242,7 +238,10 @@ export class Membership {
       const reader = this.#openMessages();
       reader.state = "reading";
       if (state === "barred") this.#gap.note(reader);
-      this.#noteGapIfStoreLost();
+      // The server's rewind may have what was processed with the lost store.
+      if (this.#noteGapIfStoreLost() && arrival.position) {
+        reader.place ??= this.#context.sessionStart();
+      }
       this.#store();
     }
     const { frame, position } = arrival;
@@ -312,14 +311,8 @@ export class Membership {
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.#openMessages();
-    const { consumer } = this.#context;
-    if (consumer && response.rewound) {
-      this.#onConsumerRewind(request, response, consumer.mayRewind(this.name));
-    } else if (!this.#isBarred) {
-      this.#onAccepted(request, response, reader);
-    }
+    if (!this.#isBarred) this.#onAccepted(request, response, reader);
     this.#joinedFor = "messages";
-    consumer?.onBegun(this.name);
     this.#noteGapIfStoreLost();
     if (response.complete === false) this.#gap.note();
     this.regain();
@@ -465,7 +458,7 @@ export class Membership {
     const refusal = { name: "Forbidden", message };
     if (this.#keepsPlace) {
       // A group of `join` is lost only if the gateway refuses `regain`.
-      const isLost = !this.isJoined && !this.#isBarred;
+      const isLost = this.#joinedFor !== "messages" && !this.#isBarred;
       this.#isNamed = false;
       return this.#bar(isLost ? refusal : undefined);
     }
@@ -535,7 +528,7 @@ export class Membership {
 
   #continueMessages(wasNamed: boolean, start: Place | undefined): void {
     const reader = this.#readers.messages;
-    const { isJoined } = this;
+    const isJoined = this.#joinedFor === "messages";
     // Such a reader stays barred until a join is accepted. Otherwise it would lose
     // its place with a join that is refused or given up.
     const awaitsRight =
@@ -548,9 +541,7 @@ export class Membership {
       this.#rejoinInNewSession(reader);
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
-      // At the session's start, it drops the rewind that the URL has asked for.
-      const mayRewind = this.#context.consumer?.mayRewind(this.name) ?? true;
-      opened.start(mayRewind ? start : this.#context.sessionStart());
+      opened.start(start);
       if (!opened.place) this.#submitRejoin(opened);
     } else if (this.#isBarred) {
       // It waits for a token or a join that brings the group back.
@@ -658,25 +649,10 @@ export class Membership {
     this.#store();
   }
 
-  /** A consumer gets a rewind only if it has not begun to read the group. */
-  #onConsumerRewind(join: Request, ack: Response, mayRewind: boolean): void {
-    const reader = this.#openMessages();
-    if (mayRewind && reader.state === "reading") {
-      this.#noteRewind(ack, reader);
-      const { rewind } = optionsOf(join);
-      return reader.startAtRewind(parsePosition(ack.position!), rewind!);
-    }
-    this.#noteRewind(ack);
-    // `join` has yet to return this ack to the application.
-    ack.rewound = 0;
-    if (!this.#isBarred) this.#onAccepted(join, ack, reader);
-    // Unless it continues a joined group, the rewind may have had new messages.
-    if (!this.isJoined) this.#gap.noteForJoin();
-  }
-
-  #noteGapIfStoreLost(): void {
-    const { consumer } = this.#context;
-    if (consumer?.takeLostStoreGap(this.name)) this.#gap.noteForJoin();
+  #noteGapIfStoreLost(): boolean {
+    if (!this.#context.consumer?.takeLostStoreGap(this.name)) return false;
+    this.#gap.noteForJoin();
+    return true;
   }
 
   // Gaps
@@ -751,7 +727,11 @@ export class Membership {
     const isContinuing = reader.state === "continuing";
     const wasBarred = this.#context.storedId() < (this.#barredAfter ?? 0);
     const isInterrupted =
-      hasOrphans || wasBarred || isContinuing || this.#gap.isDue;
+      hasOrphans ||
+      wasBarred ||
+      isContinuing ||
+      awaitsContinuation(reader.place) ||
+      this.#gap.isDue;
     const isWanted = this.#isForMessages || isContinuing;
     if (!isInterrupted || !isWanted) return;
     this.#rejoin(reader);
@@ -803,10 +783,7 @@ export class Membership {
   }
 
   #storePlace(): void {
-    const place = this.#readers.messages?.place;
-    // Only the place of a message has a part.
-    if (place?.part !== undefined) this.#context.consumer?.onBegun(this.name);
-    this.#context.storePlace(this.name, place);
+    this.#context.storePlace(this.name, this.#readers.messages?.place);
   }
 
   // Readers and their requests

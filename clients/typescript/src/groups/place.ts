@@ -16,8 +16,7 @@ export interface Place extends Position {
   readonly seen?: number;
   /**
    * Set until the reader's first message. It is the rewind that the reader's join
-   * has asked for, and `revision` is that of the join. With a `part`, the place is
-   * instead that of the first live message that was dropped for this rewind.
+   * has asked for, and `revision` is that of the join.
    */
   readonly rewind?: string;
 }
@@ -45,19 +44,9 @@ function follows(one: Position, other: Position): boolean {
   return (one.part ?? Infinity) > (other.part ?? Infinity);
 }
 
-/**
- * Whether a live message would overtake the rewind that a reader waits for. That
- * rewind has it too, or else `skipsStart` shows a gap.
- */
-export function precedesRewind(live: Position, place: Place): boolean {
-  if (place.rewind === undefined || place.seen === undefined) return false;
-  return live.epoch === place.epoch && live.revision <= place.seen;
-}
-
-/** Returns the place of a reader that drops a message which `precedesRewind`. */
-export function placeOwed(live: Position, place: Place): Place {
-  const isFirst = place.part === undefined;
-  return isFirst ? { ...place, ...live } : place;
+/** Whether a reader has been continued, but has yet to get its first message. */
+export function awaitsContinuation(place: Place | undefined): boolean {
+  return place?.rewind !== undefined && place.seen !== undefined;
 }
 
 /** Returns the place of a reader that gets the message at `position`. */
@@ -74,8 +63,7 @@ export function placeAfter(position: Position, previous?: Place): Place {
  */
 export function skipsStart(first: Position, place: Place): boolean {
   const isRelative = /^\d+[smh]?$/.test(place.rewind ?? "");
-  const isContinued = place.seen !== undefined;
-  return isRelative && isContinued && follows(first, place);
+  return isRelative && awaitsContinuation(place) && follows(first, place);
 }
 
 /**

@@ -6,9 +6,7 @@ import {
   parsePosition,
   type Place,
   placeAfter,
-  placeOwed,
   type Position,
-  precedesRewind,
   skipsStart,
 } from "./place.js";
 import type { Rewind } from "./rewinds.js";
@@ -146,10 +144,6 @@ export class Reader {
     if (this.state === "joining") return false;
     if (rewind && rewind.readerId !== this.id) return false;
     const { place } = this;
-    if (place && !rewind && precedesRewind(position, place)) {
-      this.place = placeOwed(position, place);
-      return false;
-    }
     if (place && !rewind?.mayRepeat && !isBeyond(position, place)) return false;
     if (place && skipsStart(position, place)) this.noteGap();
     this.place = placeAfter(position, place);
@@ -176,14 +170,6 @@ export class Reader {
     const join = parsePosition(position);
     this.skipThrough = rewoundAfter ?? this.skipThrough;
     this.start(rewound ? { ...join, rewind } : join);
-  }
-
-  /**
-   * Starts with the rewind of a join, although the session may have been in the
-   * group before. It must not have had a message.
-   */
-  startAtRewind(join: Position, rewind: string): void {
-    this.start({ ...(this.place ?? join), rewind, seen: join.revision });
   }
 
   /** Takes the ack of the join from its place. */

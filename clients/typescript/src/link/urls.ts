@@ -2,8 +2,9 @@
  * Chooses the URL of each attempt to connect, and decides when to call
  * `getUrl`.
  */
+import { checkRewind } from "../base/arguments.js";
 import { backoff, deferred, within } from "../base/async.js";
-import { withParameters } from "../base/query.js";
+import { parameterOf, withParameters } from "../base/query.js";
 import { type ClientUrl, isPage, parseClientUrl } from "./client_url.js";
 import { type Target, URL_IS_LATE } from "./connection.js";
 import type { Renewal } from "./renewal.js";
@@ -24,6 +25,7 @@ const URL_TIMEOUTS = 6;
 const ADDRESS_MS = { least: 20_000, spread: 20_000 };
 
 interface Settings extends UrlSource {
+  acknowledge: string;
   responseTimeoutMs: number;
 }
 
@@ -33,7 +35,7 @@ export interface UrlsOwner {
    * received.
    */
   sequenceIds(): { storedId: number; receivedId: number };
-  /** `getUrl` has returned no client URL, or has thrown `ERR_INVALID_URL`. */
+  /** `getUrl` has returned no usable URL, or has thrown `ERR_INVALID_URL`. */
   onInvalid(error: unknown): void;
   /** `getUrl` names another hub or user than the session has. */
   onForeign(): void;
@@ -207,6 +209,8 @@ export class Urls {
     let url;
     try {
       url = parseClientUrl(text);
+      const rewind = parameterOf(url.url, "oncewire_rewind");
+      checkRewind(rewind, this.#settings.acknowledge);
     } catch (error) {
       this.#owner.onInvalid(error);
       throw error;
