@@ -1,8 +1,12 @@
 /**
- * What a consumer's store remembers of its groups, also after it has left them.
- * A consumer is a client with `acknowledge: "processed"`.
+ * What only a consumer does, which is a client with `acknowledge: "processed"`. It
+ * keeps its place in a group that it may not read, and notices a lost store.
  */
 import type { Journal, Stored } from "../stores/journal.js";
+import type { ErrorDetail } from "../wire/frames.js";
+import type { PendingGap } from "./pending_gap.js";
+import type { Reader } from "./reader.js";
+import type { Readers } from "./readers.js";
 
 const STORE_LOST_KEY = "storeLost";
 const BEGUN_KEY_PREFIX = "begun/";
@@ -10,6 +14,7 @@ const BEGUN_KEY_PREFIX = "begun/";
 /** The store remembers no further groups, and assumes the worst of them. */
 const GROUPS_MAX = 10_000;
 
+/** What the store remembers of all groups, also of those that were left. */
 export class Consumer {
   readonly #journal: Journal;
   /** True if the application has processed messages with another store. */
@@ -46,6 +51,85 @@ export class Consumer {
       this.#begun.add(group);
       this.#journal.set(BEGUN_KEY_PREFIX + group, true);
     }
+    return true;
+  }
+}
+
+/** The parts of a `Membership` that a consumer uses. */
+interface Member {
+  readonly name: string;
+  readonly context: { consumer?: Consumer; receivedId(): number };
+  readonly readers: Readers;
+  readonly gap: PendingGap;
+  isForMessages(): boolean;
+  isLeaving(): boolean;
+  /** Notes that the token no longer names the group. */
+  unname(): void;
+  openMessages(): Reader;
+  rejoin(reader: Reader): void;
+  withdrawRejoins(reader: Reader): void;
+  store(): void;
+}
+
+/** The consumer's side of one `Membership`. Other clients never bar a reader. */
+export class ConsumedGroup {
+  readonly #member: Member;
+  /**
+   * The session's last message before the consumer lost the group. The gateway
+   * won't send the group's messages up to there again, even if unacknowledged.
+   */
+  barredAfter: number | undefined;
+
+  constructor(member: Member) {
+    this.#member = member;
+  }
+
+  /** True if `messages()` keeps its place while the session has no right. */
+  get keepsPlace(): boolean {
+    if (!this.#member.context.consumer || this.#member.isLeaving())
+      return false;
+    return this.#member.isForMessages() || this.isBarred;
+  }
+
+  /** True if the consumer has lost its right to the group. See `ReaderState`. */
+  get isBarred(): boolean {
+    return this.#member.readers.messages?.state === "barred";
+  }
+
+  /**
+   * Stops the reading, but keeps the place for `regain`. With a `refusal`, the
+   * application is told that it has lost the group.
+   */
+  bar(refusal?: ErrorDetail): void {
+    const reader = this.#member.openMessages();
+    if (refusal) {
+      this.#member.gap.noteLoss(refusal);
+      this.#member.unname();
+    }
+    this.#member.withdrawRejoins(reader);
+    reader.state = "barred";
+    this.barredAfter = this.#member.context.receivedId();
+    this.#member.store();
+  }
+
+  /** A group of `join` is lost only if the gateway refuses `regain`. */
+  onOutside(refusal: ErrorDetail, isJoined: boolean): void {
+    this.#member.unname();
+    this.bar(isJoined || this.isBarred ? undefined : refusal);
+  }
+
+  /** Continues a barred reader, because the session may have its right again. */
+  regain(): void {
+    if (!this.isBarred || !this.#member.isForMessages()) return;
+    this.#member.rejoin(this.#member.openMessages());
+    this.#member.store();
+  }
+
+  /** Returns true if it has noted a gap, which it does once after a lost store. */
+  noteGapIfStoreLost(): boolean {
+    const { context, name, gap } = this.#member;
+    if (!context.consumer?.takeLostStoreGap(name)) return false;
+    gap.noteForJoin();
     return true;
   }
 }

@@ -17,7 +17,7 @@ import type {
   Response,
   Upstream,
 } from "../wire/frames.js";
-import type { Consumer } from "./consumer.js";
+import { ConsumedGroup, type Consumer } from "./consumer.js";
 import type { DueGap, Gaps } from "./gaps.js";
 import { groupOf, joinFrame, optionsOf } from "./join.js";
 import { PendingGap } from "./pending_gap.js";
@@ -102,15 +102,24 @@ export class Membership {
   readonly #gap = new PendingGap();
   /** Not stored, because a handle may take over the previous client's join. */
   #lastCall: "join" | "leave" | undefined;
-  /**
-   * The session's last message before a consumer lost the group. The gateway
-   * won't send the group's messages up to there again, even if unacknowledged.
-   */
-  #barredAfter: number | undefined;
+  readonly #consumed: ConsumedGroup;
 
   constructor(name: string, context: Context) {
     this.name = name;
     this.#context = context;
+    this.#consumed = new ConsumedGroup({
+      name,
+      context,
+      readers: this.#readers,
+      gap: this.#gap,
+      isForMessages: () => this.#isForMessages,
+      isLeaving: () => this.#isLeaving,
+      unname: () => (this.#isNamed = false),
+      openMessages: () => this.#openMessages(),
+      rejoin: (reader) => this.#rejoin(reader),
+      withdrawRejoins: (reader) => this.#withdrawRejoins(reader),
+      store: () => this.#store(),
+    });
   }
 
   /** True from a call of `join` until it fails, or until a call of `leave`. */
@@ -168,7 +177,7 @@ export class Membership {
   onLeaveCalled(): void {
     this.#lastCall = "leave";
     // The gateway refuses even a leave without the right.
-    if (this.#isBarred) this.clear();
+    if (this.#consumed.isBarred) this.clear();
   }
 
   /** Resolves when the rejoins that are under way have their outcomes. */
@@ -239,7 +248,7 @@ export class Membership {
       reader.state = "reading";
       if (state === "barred") this.#gap.note(reader);
       // The server's rewind may have what was processed with the lost store.
-      if (this.#noteGapIfStoreLost() && arrival.position) {
+      if (this.#consumed.noteGapIfStoreLost() && arrival.position) {
         reader.place ??= this.#context.sessionStart();
       }
       this.#store();
@@ -311,11 +320,11 @@ export class Membership {
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.#openMessages();
-    if (!this.#isBarred) this.#onAccepted(request, response, reader);
+    if (!this.#consumed.isBarred) this.#onAccepted(request, response, reader);
     this.#joinedFor = "messages";
-    this.#noteGapIfStoreLost();
+    this.#consumed.noteGapIfStoreLost();
     if (response.complete === false) this.#gap.note();
-    this.regain();
+    this.#consumed.regain();
   }
 
   #onHandleJoinOutcome(join: Request, ack: Response, reader: Reader): void {
@@ -360,7 +369,7 @@ export class Membership {
       this.#metadata = undefined;
       return this.#submitRejoin(reader);
     }
-    if (this.#keepsPlace) return this.#bar(error);
+    if (this.#consumed.keepsPlace) return this.#consumed.bar(error);
     reader.noteGap();
     reader.reportGap();
     if (reader.isHandle || !this.#isLeaving) this.#noteLoss(error, reader);
@@ -419,14 +428,19 @@ export class Membership {
 
   // Renewals
 
+  /** See `ConsumedGroup.regain`. */
+  regain(): void {
+    this.#consumed.regain();
+  }
+
   /** The session is in the group, and its token or handler names it. */
   onNamed(): void {
     if (this.#isNamed || this.#readers.has("presence")) return;
     this.#isNamed = true;
     const reader = this.#openMessages();
     if (reader.state === "outside") reader.start();
-    this.#noteGapIfStoreLost();
-    if (this.#isBarred) this.regain();
+    this.#consumed.noteGapIfStoreLost();
+    if (this.#consumed.isBarred) this.#consumed.regain();
     else if (!reader.place && !this.#isLeaving) this.#submitRejoin(reader);
     this.#store();
   }
@@ -436,7 +450,7 @@ export class Membership {
    * and with it the messages that were waiting.
    */
   onInterrupted(): void {
-    if (this.#keepsPlace) return this.#bar();
+    if (this.#consumed.keepsPlace) return this.#consumed.bar();
     if (!this.isContinued) return;
     this.onMessagesMissed();
     for (const reader of this.#readers.all) {
@@ -456,11 +470,8 @@ export class Membership {
   onOutside(): void {
     const message = "the session is no longer in the group";
     const refusal = { name: "Forbidden", message };
-    if (this.#keepsPlace) {
-      // A group of `join` is lost only if the gateway refuses `regain`.
-      const isLost = this.#joinedFor !== "messages" && !this.#isBarred;
-      this.#isNamed = false;
-      return this.#bar(isLost ? refusal : undefined);
+    if (this.#consumed.keepsPlace) {
+      return this.#consumed.onOutside(refusal, this.#joinedFor === "messages");
     }
     for (const reader of this.#readers.all) {
       if (this.#readers.isNew(reader)) {
@@ -493,7 +504,7 @@ export class Membership {
 
   /** `messages()` has missed something that no rejoin brings back. */
   onMessagesMissed(): void {
-    if (this.#isForMessages || this.#isBarred) this.#gap.note();
+    if (this.#isForMessages || this.#consumed.isBarred) this.#gap.note();
   }
 
   onSessionLost(): void {
@@ -502,7 +513,7 @@ export class Membership {
       if (request.isRejoin) this.#readers.joins.delete(request);
     }
     this.#rewinds = [];
-    this.#barredAfter = undefined;
+    this.#consumed.barredAfter = undefined;
     this.#store();
   }
 
@@ -520,8 +531,9 @@ export class Membership {
   /** `wasNamed` says whether the lost session's token or handler named the group. */
   continueMessages(wasNamed: boolean, start: Place | undefined): void {
     this.#continueMessages(wasNamed, start);
-    if (this.#isBarred) this.#forgetPlaceIfRolledBack(this.#openMessages());
-    if (this.#isNamed) this.#noteGapIfStoreLost();
+    if (this.#consumed.isBarred)
+      this.#forgetPlaceIfRolledBack(this.#openMessages());
+    if (this.#isNamed) this.#consumed.noteGapIfStoreLost();
     this.#releaseHandles();
     this.#store();
   }
@@ -532,23 +544,28 @@ export class Membership {
     // Such a reader stays barred until a join is accepted. Otherwise it would lose
     // its place with a join that is refused or given up.
     const awaitsRight =
-      this.#isBarred || (wasNamed && this.#context.consumer !== undefined);
+      this.#consumed.isBarred ||
+      (wasNamed && this.#context.consumer !== undefined);
     const isWanted =
       this.#isForMessages || (this.#readers.isJoiningMessages && !awaitsRight);
     const wasInGroup =
-      isJoined || wasNamed || this.#isBarred || reader?.place !== undefined;
+      isJoined ||
+      wasNamed ||
+      this.#consumed.isBarred ||
+      reader?.place !== undefined;
     if (reader && isWanted && wasInGroup) {
       this.#rejoinInNewSession(reader);
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
       opened.start(start);
       if (!opened.place) this.#submitRejoin(opened);
-    } else if (this.#isBarred) {
+    } else if (this.#consumed.isBarred) {
       // It waits for a token or a join that brings the group back.
     } else if (wasNamed) {
       const message = "the new session's token does not name the group";
       const refusal = { name: "Forbidden", message };
-      if (this.#context.consumer && !this.#isLeaving) return this.#bar(refusal);
+      if (this.#context.consumer && !this.#isLeaving)
+        return this.#consumed.bar(refusal);
       this.#noteLoss(refusal);
       this.#closeMessages();
     } else if (reader?.place && this.#precedesSession(reader.place)) {
@@ -613,48 +630,6 @@ export class Membership {
     this.#readers.joins.set(request, reader);
   }
 
-  // What only a consumer does
-
-  /** True if `messages()` keeps its place while the session has no right. */
-  get #keepsPlace(): boolean {
-    if (!this.#context.consumer || this.#isLeaving) return false;
-    return this.#isForMessages || this.#isBarred;
-  }
-
-  /** True if a consumer has lost its right to the group. See `ReaderState`. */
-  get #isBarred(): boolean {
-    return this.#readers.messages?.state === "barred";
-  }
-
-  /** Continues a barred reader, because the session may have its right again. */
-  regain(): void {
-    if (!this.#isBarred || !this.#isForMessages) return;
-    this.#rejoin(this.#openMessages());
-    this.#store();
-  }
-
-  /**
-   * Stops a consumer's reading, but keeps its place for `regain`. With a `refusal`,
-   * the application is told that it has lost the group.
-   */
-  #bar(refusal?: ErrorDetail): void {
-    const reader = this.#openMessages();
-    if (refusal) {
-      this.#gap.noteLoss(refusal);
-      this.#isNamed = false;
-    }
-    this.#withdrawRejoins(reader);
-    reader.state = "barred";
-    this.#barredAfter = this.#context.receivedId();
-    this.#store();
-  }
-
-  #noteGapIfStoreLost(): boolean {
-    if (!this.#context.consumer?.takeLostStoreGap(this.name)) return false;
-    this.#gap.noteForJoin();
-    return true;
-  }
-
   // Gaps
 
   /** Notes that a reader, or else `messages()`, has lost the group. */
@@ -698,7 +673,7 @@ export class Membership {
     this.#metadata = record.metadata;
     this.#gap.restore(record.gap);
     this.#rewinds = record.rewinds;
-    this.#barredAfter = record.barredAfter;
+    this.#consumed.barredAfter = record.barredAfter;
     if (!record.messages) return;
     Object.assign(this.#openMessages(), record.messages, { place });
   }
@@ -723,9 +698,10 @@ export class Membership {
    */
   onRestored(hasOrphans: boolean): void {
     const reader = this.#readers.messages;
-    if (!reader || this.#isBarred) return;
+    if (!reader || this.#consumed.isBarred) return;
     const isContinuing = reader.state === "continuing";
-    const wasBarred = this.#context.storedId() < (this.#barredAfter ?? 0);
+    const wasBarred =
+      this.#context.storedId() < (this.#consumed.barredAfter ?? 0);
     const isInterrupted =
       hasOrphans ||
       wasBarred ||
@@ -777,7 +753,7 @@ export class Membership {
       metadata: this.#metadata,
       gap: this.#gap.stored,
       rewinds: this.#rewinds,
-      barredAfter: this.#barredAfter,
+      barredAfter: this.#consumed.barredAfter,
     };
     this.#context.journal.set(key, record);
   }
