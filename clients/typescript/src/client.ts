@@ -167,7 +167,6 @@ export class OncewireClient {
       clientId: () => this.#session.clientId,
       onSkipped: (places) => this.#groups.skipTo(places),
       onDropped: () => this.#groups.onMessagesDropped(),
-      onStoreLost: () => this.#groups.onStoreLost(),
     });
     this.#groups = this.#newGroups();
     this.#joinRetries = new JoinRetries(
@@ -603,8 +602,8 @@ export class OncewireClient {
     const streams = this.#streams.restore(stored, restored);
     this.#groups.restore(stored, restored);
     this.#subscriptions.restore(stored);
-    if (watermark) this.#inbox.onCommitted(watermark);
-    if (hasSession) this.#groups.onRestored(stored);
+    if (watermark) this.#takeWatermark(watermark);
+    if (this.#session.current) this.#groups.onRestored(stored);
     else this.#groups.onSessionLost(false);
     this.#journal.set(ORPHANS_KEY, undefined);
 
@@ -623,6 +622,18 @@ export class OncewireClient {
       };
     });
     return { state: stored.get(STATE_KEY), pending, streams };
+  }
+
+  #takeWatermark(watermark: string): void {
+    if (parseWatermark(watermark).clientId === this.#session.clientId) {
+      return this.#inbox.onCommitted(watermark);
+    }
+    if (!this.#groups.noteForeignWatermark(watermark)) return;
+    // This store's session and places would repeat what the other has processed.
+    void this.#session.end();
+    this.#onSessionLost("the watermark is from another store");
+    this.#session.forget();
+    this.#groups.clear();
   }
 
   /** Rejects as `start` does if the URL is invalid. */

@@ -58,7 +58,8 @@ export interface ClientOptions {
   /**
    * Returns the last `message.watermark` that the application has committed to
    * its own database, if any. `start` calls it once, and the messages up to
-   * that one are not given out again. If it is of another store, each group
+   * that one are not given out again. If it is of another store, the client
+   * ends its stored session and forgets its groups. Each group then
    * reports a gap when it is first read, also by a later client. It needs
    * `acknowledge: "processed"`.
    */

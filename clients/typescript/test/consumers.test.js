@@ -436,3 +436,70 @@ describe("a new store remembers the loss", CONCURRENT, () => {
     });
   }
 });
+
+describe("two stores that share a database", CONCURRENT, () => {
+  for (const how of WAYS) {
+    for (const way of ["suspend", "close", "expire"]) {
+      test(`repeat nothing when they take turns, by ${how}, after ${way}`, async (t) => {
+        const consumer = await afterTwoOrders(t, { how });
+        const stores = [memoryStore(), consumer.store];
+        for (let turn = 0; turn < 4; turn++) {
+          await consumer.stop(way);
+          consumer.store = stores[turn % 2];
+          await consumer.deploy();
+          await consumer.send(turn + 3);
+          await consumer.assertOrders(numbers(turn + 3));
+          const gaps = consumer.gaps.filter((name) => name === consumer.group);
+          assert.equal(gaps.length, turn + 1);
+        }
+      });
+    }
+  }
+
+  test("end a session only once for one watermark", async (t) => {
+    const consumer = await afterTwoOrders(t);
+    const { store, client } = consumer;
+    const { connectionId } = client;
+    await consumer.stop();
+    consumer.store = memoryStore();
+    await consumer.deploy();
+    await consumer.send(3);
+    await consumer.assertOrders(numbers(3));
+    await consumer.stop();
+
+    consumer.store = store;
+    await consumer.deploy();
+    await until(
+      "the end of the first session",
+      async () => !(await serviceOf(gateway).connectionExists(connectionId)),
+    );
+    await consumer.stop();
+    await consumer.send(4);
+    await consumer.deploy();
+    await consumer.assertOrders(numbers(4));
+    assert.equal(consumer.gaps.length, 2);
+  });
+
+  test("repeat nothing if the returning one stops before it has a new session", async (t) => {
+    const consumer = await afterTwoOrders(t);
+    const { store, relay } = consumer;
+    await consumer.stop();
+    consumer.store = memoryStore();
+    await consumer.deploy();
+    await consumer.send(3);
+    await consumer.assertOrders(numbers(3));
+    await consumer.stop();
+
+    consumer.store = store;
+    relay.refusal = "reset";
+    const failed = assert.rejects(consumer.start());
+    await until("an attempt", () => consumer.client.events.disconnected[0]);
+    await consumer.stop();
+    await failed;
+    relay.mend();
+    await consumer.deploy();
+    await consumer.send(4);
+    await consumer.assertOrders(numbers(4));
+    assert.equal(consumer.gaps.length, 2);
+  });
+});

@@ -17,8 +17,8 @@ const GROUPS_MAX = 10_000;
 /** What the store remembers of all groups, also of those that were left. */
 export class Consumer {
   readonly #journal: Journal;
-  /** True if the application has processed messages with another store. */
-  #isStoreLost = false;
+  /** The last watermark of another store that the application has passed. */
+  #foreignWatermark: string | undefined;
   /** The groups that have had their gap since then. */
   readonly #begun = new Set<string>();
 
@@ -27,26 +27,28 @@ export class Consumer {
   }
 
   restore(stored: Stored): void {
-    this.#isStoreLost = stored.get(STORE_LOST_KEY) === true;
+    this.#foreignWatermark = stored.get(STORE_LOST_KEY);
     for (const [group] of stored.list(BEGUN_KEY_PREFIX)) this.#begun.add(group);
   }
 
   /**
-   * The application's watermark is of another store. Its next commit replaces
-   * that watermark, so from then on only this store knows of the loss.
+   * Returns true if another store has processed messages since this one last did.
+   * The next commit replaces `watermark`, so only this store will know of the loss.
    */
-  onStoreLost(): void {
-    this.#isStoreLost = true;
-    this.#journal.set(STORE_LOST_KEY, true);
+  noteForeignWatermark(watermark: string): boolean {
+    if (watermark === this.#foreignWatermark) return false;
+    this.#foreignWatermark = watermark;
+    this.#journal.set(STORE_LOST_KEY, watermark);
     for (const group of this.#begun) {
       this.#journal.set(BEGUN_KEY_PREFIX + group, undefined);
     }
     this.#begun.clear();
+    return true;
   }
 
-  /** After `onStoreLost`, returns true once for each group. */
+  /** After a foreign watermark, returns true once for each group. */
   takeLostStoreGap(group: string): boolean {
-    if (!this.#isStoreLost || this.#begun.has(group)) return false;
+    if (!this.#foreignWatermark || this.#begun.has(group)) return false;
     if (this.#begun.size < GROUPS_MAX) {
       this.#begun.add(group);
       this.#journal.set(BEGUN_KEY_PREFIX + group, true);

@@ -129,13 +129,9 @@ export class Groups {
     }
   }
 
-  /**
-   * The application's watermark is from a store that has been lost, and nothing
-   * tells what it has missed since. So each group reports a gap when
-   * `messages()` begins to read it.
-   */
-  onStoreLost(): void {
-    this.#context.consumer?.onStoreLost();
+  /** See `Consumer.noteForeignWatermark`. */
+  noteForeignWatermark(watermark: string): boolean {
+    return this.#context.consumer!.noteForeignWatermark(watermark);
   }
 
   /** See `Membership.onRestored`. */

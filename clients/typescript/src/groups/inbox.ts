@@ -129,8 +129,6 @@ export interface InboxOwner {
   onSkipped(places: Watermark["places"]): void;
   /** `passUnread` has dropped messages. */
   onDropped(): void;
-  /** The application's watermark is of another store. */
-  onStoreLost(): void;
 }
 
 export class Inbox {
@@ -370,9 +368,6 @@ export class Inbox {
    */
   onCommitted(text: string): void {
     const watermark = parseWatermark(text);
-    if (watermark.clientId !== this.#owner.clientId()) {
-      return this.#owner.onStoreLost();
-    }
     if (!isAfter(watermark, this.#passed)) return;
     if (this.#window.length === 0) {
       const { session, sequenceId, places } = watermark;
