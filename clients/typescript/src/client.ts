@@ -903,16 +903,20 @@ export class OncewireClient {
   }
 
   #newGroups(): Groups {
+    const isConsumer = this.#settings.acknowledge === "processed";
     const owner: GroupsOwner = {
       onMessage: (frame, _, gaps) =>
         this.#inbox.push(this.#router.toGroupMessage(frame, gaps)),
-      onGap: (gap, isShown) => this.#reporter.onGap(gap, isShown),
+      onGap: (gap, isShown) => {
+        // A watermark must not pass a gap that the store does not know.
+        if (isConsumer) this.#router.holdUntil(this.#journal.flush());
+        return this.#reporter.onGap(gap, isShown);
+      },
       storePlace: (name, place) => this.#inbox.storePlace(name, place),
       storedId: () => this.#inbox.storedId,
       receivedId: () => this.#inbox.receivedId,
       afterMessage: (id, action) => this.#inbox.afterMessage(id, action),
     };
-    const isConsumer = this.#settings.acknowledge === "processed";
     return new Groups(this.#journal, this.#requests, owner, isConsumer);
   }
 

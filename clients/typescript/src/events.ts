@@ -79,6 +79,22 @@ export class Events {
     }
   }
 
+  /**
+   * Like `emit`, but resolves when the listeners' promises have resolved. If a
+   * listener fails, it emits that as an `error`, and rejects.
+   */
+  emitAndWait(name: "gap", event: ClientEvents["gap"]): Promise<unknown> {
+    const run = async (listener: (event: unknown) => unknown) => {
+      try {
+        await listener(event);
+      } catch (error) {
+        this.emit("error", error as Error);
+        throw error;
+      }
+    };
+    return Promise.all(Array.from(this.#listeners.get(name) ?? [], run));
+  }
+
   /** Calls the application, and emits its exception as an `error`. */
   call(callback: () => void): void {
     try {

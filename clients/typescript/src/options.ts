@@ -279,6 +279,9 @@ export interface ClientEvents {
    * The gaps of `messages()` wait until it is called, unless the client has
    * `acknowledge: "processed"`. After a restart, a gap may be repeated. Without
    * a listener, a warning goes to the console.
+   *
+   * With `acknowledge: "processed"`, the gap stays in the store until the promises
+   * of its listeners have resolved. Messages don't wait for those promises.
    */
   gap: Gap;
   /**

@@ -53,9 +53,9 @@ export class Reporter {
   }
 
   /** With `isShown`, a hook or a watch has shown the gap. */
-  onGap(gap: Gap, isShown = false): void {
+  onGap(gap: Gap, isShown = false): Promise<unknown> {
     if (!isShown) this.#events.warnIfUnheard("gap", warningOf(gap));
-    this.#events.emit("gap", gap);
+    return this.#events.emitAndWait("gap", gap);
   }
 
   onSessionLost(event: SessionLost): void {

@@ -51,6 +51,8 @@ class Consumer {
   isStuck = false;
   /** It is appended to the client URL. */
   query = "";
+  /** If set, the listener of `gap` returns its result. */
+  reload;
 
   static async create(t, { how = "a role", prefix = "kept" } = {}) {
     const consumer = new Consumer();
@@ -80,6 +82,7 @@ class Consumer {
     client.on("gap", ({ group, error }) => {
       if (error) this.losses.push(group);
       else this.gaps.push(group);
+      return this.reload?.(error);
     });
     this.client = client;
     this.isStuck = false;
@@ -501,5 +504,98 @@ describe("two stores that share a database", CONCURRENT, () => {
     await consumer.send(4);
     await consumer.assertOrders(numbers(4));
     assert.equal(consumer.gaps.length, 2);
+  });
+});
+
+describe("a consumer's gap", CONCURRENT, () => {
+  /** Returns a consumer whose listener is reloading, and the reloads' resolvers. */
+  async function duringReload(t) {
+    const consumer = await afterTwoOrders(t, { prefix: "plain" });
+    const reloads = [];
+    consumer.reload = (error) =>
+      error ??
+      new Promise((resolve, reject) => reloads.push({ resolve, reject }));
+    await consumer.stop("expire");
+    await consumer.deploy();
+    await consumer.send(3);
+    await consumer.assertOrders(numbers(3));
+    assert.equal(reloads.length, 1);
+    return { consumer, reloads };
+  }
+
+  /** Returns how many gaps the next run reports. Its listener returns at once. */
+  async function gapsOfNextRun(consumer) {
+    const order = consumer.orders.length + 1;
+    await sleep(0);
+    await consumer.stop();
+    consumer.reload = undefined;
+    consumer.gaps = [];
+    await consumer.deploy();
+    await consumer.send(order);
+    await consumer.assertOrders(numbers(order));
+    return consumer.gaps.length;
+  }
+
+  test("is repeated until its listener has finished", async (t) => {
+    const { consumer } = await duringReload(t);
+    assert.equal(await gapsOfNextRun(consumer), 1);
+    assert.equal(await gapsOfNextRun(consumer), 0);
+  });
+
+  test("is not repeated after its listener's promise has resolved", async (t) => {
+    const { consumer, reloads } = await duringReload(t);
+    reloads[0].resolve();
+    assert.equal(await gapsOfNextRun(consumer), 0);
+  });
+
+  test("is repeated after its listener has failed", async (t) => {
+    const { consumer, reloads } = await duringReload(t);
+    const failure = new Error("the database is down");
+    reloads[0].reject(failure);
+    await until("the error", () => consumer.client.events.error[0]);
+    assert.deepEqual(consumer.client.events.error.splice(0), [failure]);
+    assert.equal(await gapsOfNextRun(consumer), 1);
+  });
+
+  test("is not cleared by the promise of an older gap", async (t) => {
+    const { consumer, reloads } = await duringReload(t);
+    await serviceOf(gateway).closeConnection(consumer.client.connectionId);
+    await until("the second gap", () => reloads.length === 2);
+    reloads[0].resolve();
+    assert.equal(await gapsOfNextRun(consumer), 1);
+  });
+
+  test("is not cleared by a later loss of the group", async (t) => {
+    const consumer = await afterTwoOrders(t);
+    const { allowed, group } = consumer;
+    await consumer.stop();
+    consumer.store = memoryStore();
+    consumer.reload = (error) => error ?? new Promise(() => {});
+    await consumer.deploy();
+    await consumer.allow([consumer.other]);
+    await until("the loss", () => consumer.losses.includes(group));
+    await consumer.allow(allowed);
+    assert.equal(await gapsOfNextRun(consumer), 1);
+  });
+
+  test("is stored before the group's next message is given out", async (t) => {
+    const consumer = await afterTwoOrders(t, { prefix: "plain" });
+    const { store, group } = consumer;
+    await consumer.stop("expire");
+    const write = store.write;
+    let ordersAtWrite;
+    store.write = async (changes) => {
+      if (changes.get(`gap/${group}`) && !ordersAtWrite) {
+        await consumer.send(3);
+        await until("the order 3", () => consumer.hasReceived(3));
+        await sleep(0);
+        ordersAtWrite = [...consumer.orders];
+      }
+      await write(changes);
+    };
+    consumer.reload = () => new Promise(() => {});
+    await consumer.deploy();
+    await consumer.assertOrders(numbers(3));
+    assert.deepEqual(ordersAtWrite, [1, 2]);
   });
 });

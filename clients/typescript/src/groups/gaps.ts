@@ -1,8 +1,9 @@
 /**
  * Tells the application of each gap. Those of `messages()` wait in the store until
  * it is called, because a client that reads only through handles misses nothing by
- * them.
+ * them. A consumer's gaps also stay there until its listeners have finished.
  */
+import { ignore } from "../base/async.js";
 import { failureOf } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type { ErrorDetail } from "../wire/frames.js";
@@ -35,22 +36,27 @@ export interface DueGap {
 
 /** What is left to tell `messages()` about a group. */
 interface Untold {
-  /** The gap that waits for the first call. */
+  /** The gap that waits for the first call, or for a consumer's listeners. */
   gap?: DueGap;
   /** True if it has lost the group, whose return is then the end of a gap. */
   isLost?: boolean;
 }
 
+/** Resolves when the listeners' promises have. See `DueGap.isShown`. */
+export type EmitGap = (gap: Gap, isShown?: boolean) => Promise<unknown>;
+
 export class Gaps {
   readonly #journal: Journal;
-  readonly #emit: (gap: Gap, isShown?: boolean) => void;
+  readonly #emit: EmitGap;
+  readonly #isConsumer: boolean;
   /** By group, oldest first. */
   readonly #untold = new Map<string, Untold>();
   #isMessagesCalled = false;
 
-  constructor(journal: Journal, emit: (gap: Gap, isShown?: boolean) => void) {
+  constructor(journal: Journal, emit: EmitGap, isConsumer: boolean) {
     this.#journal = journal;
     this.#emit = emit;
+    this.#isConsumer = isConsumer;
   }
 
   restore(stored: Stored): void {
@@ -62,21 +68,30 @@ export class Gaps {
   /** Emits the event, and keeps it for `messages()` if that has not been called. */
   tell(group: string, gap: DueGap): void {
     const { refusal } = gap;
-    if (gap.isOfMessages && !this.#isMessagesCalled) {
-      this.#set(group, { ...this.#untold.get(group), gap: { refusal } });
-      if (!gap.isOfHandles) return;
+    const stored = { refusal };
+    const waits = gap.isOfMessages && !this.#isMessagesCalled;
+    const untold = this.#untold.get(group);
+    // The listener of a loss reloads nothing, so it can't replace an earlier gap.
+    const isKept = this.#isConsumer && !(refusal && untold?.gap);
+    if (waits || (gap.isOfMessages && isKept)) {
+      this.#set(group, { ...untold, gap: stored });
     }
+    if (waits && !gap.isOfHandles) return;
     const event: Gap = { group };
     if (refusal) event.error = failureOf(refusal);
-    this.#emit(event, gap.isShown);
+    this.#emit(event, gap.isShown).then(() => {
+      const { gap: latest, isLost } = this.#untold.get(group) ?? {};
+      if (this.#isConsumer && latest === stored) this.#set(group, { isLost });
+    }, ignore);
   }
 
   onMessagesCalled(): void {
+    if (this.#isMessagesCalled) return;
     this.#isMessagesCalled = true;
     for (const [group, { gap, isLost }] of [...this.#untold]) {
       if (!gap) continue;
       this.#set(group, { isLost });
-      this.tell(group, gap);
+      this.tell(group, { ...gap, isOfMessages: true });
     }
   }
 

@@ -16,7 +16,7 @@ import type {
   Response,
 } from "../wire/frames.js";
 import { Consumer } from "./consumer.js";
-import { type Gap, Gaps } from "./gaps.js";
+import { type EmitGap, Gaps } from "./gaps.js";
 import { ORPHANS_KEY, PLACE_KEY_PREFIX } from "./inbox.js";
 import { joinFrame, type JoinOptions } from "./join.js";
 import {
@@ -44,8 +44,7 @@ export interface GroupsOwner extends Pick<
 > {
   /** Takes a message for `messages()`. */
   onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
-  /** See `DueGap.isShown`. */
-  onGap(gap: Gap, isShown?: boolean): void;
+  onGap: EmitGap;
 }
 
 export class Groups {
@@ -85,16 +84,13 @@ export class Groups {
       ...owner,
       journal,
       requests,
-      gaps: new Gaps(journal, owner.onGap),
+      gaps: new Gaps(journal, owner.onGap, isConsumer),
       messages: { onMessage: owner.onMessage },
       sessionStart: () => this.#start!,
       consumer: isConsumer ? new Consumer(journal) : undefined,
       onHandleClosed: () => this.#leaveUnreadSoon(),
       onUnused: (name) => this.#memberships.delete(name),
     };
-    // A consumer has declared that it reads. A loss that waited in its store
-    // would be told after the group has come back.
-    if (isConsumer) this.onMessagesCalled();
   }
 
   /** The groups that a new session would continue. */
@@ -335,6 +331,8 @@ export class Groups {
   }
 
   onAttached(): void {
+    // A consumer has declared that it reads.
+    if (this.#context.consumer) this.onMessagesCalled();
     this.reportGaps();
     this.#leaveUnreadSoon();
   }
