@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use oncewire_client::{
-    Acknowledge, Builder, Client, Content, ErrorName, Event, FileStore, Message,
+    Acknowledge, Builder, Client, Content, Error, ErrorName, Event, FileStore, Message,
 };
 use oncewire_proxy::Direction;
 use parking_lot::Mutex;
@@ -324,5 +324,38 @@ fn the_watermark_of_another_store_is_a_gap_in_each_group() {
             .watermark(watermark)
             .stop_on_session_loss();
         with_timeout(builder.connect()).await.unwrap();
+    });
+}
+
+#[test]
+fn a_client_with_a_watermark_refuses_a_rewind() {
+    run(Setup::Json, async |hub| {
+        let assert_refusal = |error: Error| {
+            let text = format!("{error:?}");
+            assert!(text.contains("durable subscription"), "{text}");
+            assert!(text.contains("history"), "{text}");
+        };
+        hub.publish("kept.a", ["early"]).await;
+        let (client, _events) = Events::connect(consumer(hub, "store").watermark(None)).await;
+        let join = client.join_with_rewind("kept.a", "20");
+        assert_refusal(with_timeout(join).await.unwrap_err());
+
+        let token = Token::bare().group("kept.a");
+        let url = token.client_url(hub.site.address(), HUB) + "&oncewire_rewind=20";
+        let builder = Client::builder(url).acknowledge(Acknowledge::Processed);
+        let connect = builder.watermark(None).connect();
+        assert_refusal(with_timeout(connect).await.unwrap_err());
+
+        // A client without a watermark leaves such a join in its store.
+        let (client, _events) = Events::connect(consumer(hub, "pending")).await;
+        hub.stall(Direction::ClientToServer);
+        let mut join = Box::pin(client.join_with_rewind("kept.a", "20"));
+        assert!(futures_util::poll!(&mut join).is_pending());
+        with_timeout(client.suspend()).await.unwrap();
+        drop(join);
+        drop(client);
+        hub.cut().await;
+        let connect = consumer(hub, "pending").watermark(None).connect();
+        assert_refusal(with_timeout(connect).await.unwrap_err());
     });
 }

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use oncewire_common::wire::Upstream;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_rustls::rustls::ClientConfig;
 
@@ -17,7 +18,7 @@ use crate::settings::{Acknowledge, OUTSTANDING_MAX, Protocol, Settings};
 use crate::socket::{Dialer, UrlSource};
 use crate::store::Store;
 use crate::terms::SharedTerms;
-use crate::watermark::Watermark;
+use crate::watermark::{REWIND_REFUSAL, Watermark};
 
 impl Client {
     /// Starts to configure a client for a client URL: the `ws` or `wss` URL of a hub, with an access token.
@@ -46,7 +47,6 @@ impl Client {
             settings: Settings::default(),
             store: None,
             watermark: None,
-            uses_watermark: false,
             tls: None,
             on_event: None,
             on_frame: None,
@@ -61,8 +61,6 @@ pub struct Builder {
     settings: Settings,
     store: Option<Box<dyn Store>>,
     watermark: Option<Watermark>,
-    /// True if `Builder::watermark` was called, even if with `None`.
-    uses_watermark: bool,
     tls: Option<Arc<ClientConfig>>,
     on_event: Option<EventCallback>,
     on_frame: Option<FrameCallback>,
@@ -89,9 +87,11 @@ impl Builder {
     /// A watermark from another store means that the messages after it were lost with that store's session. The
     /// client then reports [`Event::SessionLost`] once, and a gap in each group. A watermark from an earlier session of
     /// this store is ignored. After a call of this method, `connect` fails unless [`Acknowledge::Processed`] is set.
+    ///
+    /// The client then also refuses a rewind, in a join or in its URL, because that could repeat processed messages.
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         self.watermark = watermark.into();
-        self.uses_watermark = true;
+        self.settings.uses_watermark = true;
         self
     }
 
@@ -206,7 +206,7 @@ impl Builder {
     /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.
     pub async fn connect(self) -> Result<Client, Error> {
         let mut settings = self.settings;
-        if self.uses_watermark && settings.acknowledge != Acknowledge::Processed {
+        if settings.uses_watermark && settings.acknowledge != Acknowledge::Processed {
             // With `Acknowledge::Received`, a message would be acknowledged before the application has saved
             // the message's effect and watermark.
             return Err(Error::invalid(
@@ -231,6 +231,12 @@ impl Builder {
             Some(store) => store.load().await.map_err(Error::store)?,
             None => Snapshot::new(),
         };
+        if settings.uses_watermark && snapshot.session.requests.iter().any(asks_for_rewind) {
+            return Err(Error::invalid(
+                "store",
+                format!("it has an unanswered join with a rewind, but {REWIND_REFUSAL}"),
+            ));
+        }
         if snapshot.session.recovery.is_some() || !snapshot.session.requests.is_empty() {
             settings.protocol = snapshot.protocol;
         }
@@ -261,12 +267,7 @@ impl Builder {
             has_dropped: snapshot.has_passed_messages.into(),
         });
         let restored_state = snapshot.state.clone();
-        let dialer = Dialer::new(
-            self.get_url,
-            self.tls,
-            settings.protocol,
-            snapshot.client_id,
-        );
+        let dialer = Dialer::new(self.get_url, self.tls, &settings, snapshot.client_id);
         let setup = Setup {
             settings,
             terms,
@@ -297,6 +298,10 @@ impl Builder {
             restored_state,
         })
     }
+}
+
+fn asks_for_rewind(request: &Upstream) -> bool {
+    matches!(request, Upstream::JoinGroup { rewind, .. } if rewind.is_some())
 }
 
 impl std::fmt::Debug for Builder {

@@ -21,6 +21,7 @@ use crate::settings::Acknowledge;
 use crate::stream::StreamWriter;
 use crate::subscription::Subscription;
 use crate::transaction::Transaction;
+use crate::watermark::REWIND_REFUSAL;
 
 /// A session with a hub. It survives the loss of a socket. With a [`Store`](crate::Store), it also survives a
 /// restart of the process.
@@ -70,7 +71,8 @@ impl Client {
     /// # Errors
     /// Fails as [`Client::join`] does. Also fails with the name `Compacted` if the position is older than the
     /// history, and `BadRequest` if the group has no history or the rewind is invalid or too large. The
-    /// session has then not joined.
+    /// session has then not joined. Fails with [`Error::Invalid`] if the client has a
+    /// [watermark](crate::Builder::watermark).
     pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
         self.join_with(group, Some(rewind), Metadata::default())
             .await
@@ -87,6 +89,9 @@ impl Client {
         rewind: Option<&str>,
         metadata: Metadata,
     ) -> Result<Ack, Error> {
+        if rewind.is_some() && self.handle.settings.uses_watermark {
+            return Err(Error::invalid("rewind", REWIND_REFUSAL));
+        }
         let request = Upstream::JoinGroup {
             group: group_name(group)?,
             ack_id: UNASSIGNED,

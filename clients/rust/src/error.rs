@@ -108,7 +108,8 @@ impl Error {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// The client URL could not be obtained, or is not a `ws` or `wss` URL.
+    /// The client URL could not be obtained, is not a `ws` or `wss` URL, or asks for a rewind in a client with a
+    /// [watermark](crate::Builder::watermark).
     #[error("no client URL: {0}")]
     Url(Box<dyn std::error::Error + Send + Sync>),
     /// The TCP connection failed.

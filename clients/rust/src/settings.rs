@@ -72,6 +72,8 @@ pub(crate) struct Settings {
     pub stop_on_session_loss: bool,
     /// True for `Client::builder`, and false for `Client::builder_with`.
     pub has_fixed_url: bool,
+    /// True if `Builder::watermark` was called, even if with `None`.
+    pub uses_watermark: bool,
 }
 
 impl Default for Settings {
@@ -87,6 +89,7 @@ impl Default for Settings {
             retries_max: u32::MAX,
             stop_on_session_loss: false,
             has_fixed_url: false,
+            uses_watermark: false,
         }
     }
 }

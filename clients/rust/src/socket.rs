@@ -32,7 +32,8 @@ use url::Url;
 use uuid::Uuid;
 
 use crate::error::ConnectError;
-use crate::settings::Protocol;
+use crate::settings::{Protocol, Settings};
+use crate::watermark::REWIND_REFUSAL;
 
 /// The timeout for the gateway's reply to a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,6 +83,7 @@ pub(crate) struct Dialer {
     /// The application's TLS configuration, or else the system's, which is loaded on first use.
     tls: OnceCell<Arc<ClientConfig>>,
     protocol: Protocol,
+    uses_watermark: bool,
     client_id: Uuid,
 }
 
@@ -89,14 +91,15 @@ impl Dialer {
     pub fn new(
         get_url: UrlSource,
         tls: Option<Arc<ClientConfig>>,
-        protocol: Protocol,
+        settings: &Settings,
         client_id: Uuid,
     ) -> Arc<Self> {
         Arc::new(Self {
             get_url,
             last_url: Mutex::new(None),
             tls: OnceCell::new_with(tls),
-            protocol,
+            protocol: settings.protocol,
+            uses_watermark: settings.uses_watermark,
             client_id,
         })
     }
@@ -113,6 +116,11 @@ impl Dialer {
         let connect = async move {
             tokio::time::sleep(delay).await;
             let url = dialer.client_url(resume.is_some(), should_keep_url).await?;
+            // The gateway ignores the rewind in the URL of a resume.
+            let has_rewind = url.query_pairs().any(|(key, _)| key == "oncewire_rewind");
+            if has_rewind && resume.is_none() && dialer.uses_watermark {
+                return Err(ConnectError::Url(REWIND_REFUSAL.into()));
+            }
             dialer.handshake(dialer.with_parameters(url, resume)).await
         };
         Socket::Connecting(connect.boxed())

@@ -8,6 +8,10 @@ use uuid::Uuid;
 
 use crate::error::Error;
 
+/// Why a client with a watermark refuses a rewind, and what to do instead.
+pub(crate) const REWIND_REFUSAL: &str = "a client with a watermark can't rewind. Use a durable subscription \
+    (Client::subscribe), or read the group's history on your server with the REST API";
+
 /// Identifies a message by its client, its session and its sequence id. The text form is
 /// `CLIENTID:CONNECTIONID:SEQUENCEID`.
 ///
