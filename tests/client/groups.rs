@@ -328,6 +328,33 @@ fn the_watermark_of_another_store_is_a_gap_in_each_group() {
 }
 
 #[test]
+fn a_consumer_that_returns_to_an_earlier_store_repeats_nothing() {
+    run(Setup::Json, async |hub| {
+        let mut watermark = None;
+        for (turn, store) in ["a", "b", "a", "b", "a"].into_iter().enumerate() {
+            let builder = || consumer(hub, store).watermark(watermark.clone());
+            let (client, mut events) = Events::connect(builder()).await;
+            assert!(!client.is_resumed(), "turn {turn}");
+            if turn > 0 {
+                assert_eq!(events.gap().await, ("kept.named".into(), None));
+            }
+            let order = turn.to_string();
+            hub.publish("kept.named", [order.as_str()]).await;
+            with_timeout(client.suspend()).await.unwrap();
+            drop(client);
+
+            // The same watermark does not end the session a second time.
+            let (client, _events) = Events::connect(builder()).await;
+            assert!(client.is_resumed(), "turn {turn}");
+            let message = next(&client).await;
+            assert_eq!(message.text(), Some(order.as_str()));
+            watermark = Some(message.watermark().clone());
+            with_timeout(client.suspend()).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn a_client_with_a_watermark_refuses_a_rewind() {
     run(Setup::Json, async |hub| {
         let assert_refusal = |error: Error| {

@@ -40,7 +40,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use oncewire_common::client::{Input, Outcome, Output};
-use oncewire_common::wire::{ConnectionId, Upstream, encode_upstream};
+use oncewire_common::wire::{Upstream, encode_upstream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 use uuid::Uuid;
@@ -109,8 +109,8 @@ pub(crate) struct Driver {
     settings: Settings,
     /// See `Snapshot::client_id`.
     client_id: Uuid,
-    /// See `Snapshot::foreign_session`.
-    foreign_session: Option<ConnectionId>,
+    /// See `Snapshot::foreign_watermark`.
+    foreign_watermark: Option<String>,
     terms: SharedTerms,
     commands: mpsc::UnboundedReceiver<Command>,
     connection: Connection,
@@ -174,7 +174,7 @@ impl Driver {
         let has_foreign_watermark = setup.foreign_watermark.is_some();
         let mut driver = Self {
             client_id: snapshot.client_id,
-            foreign_session: snapshot.foreign_session,
+            foreign_watermark: snapshot.foreign_watermark,
             terms: setup.terms,
             commands: setup.commands,
             connection: Connection::new(setup.dialer, settings.keep_url_for, setup.on_frame),
@@ -208,21 +208,26 @@ impl Driver {
             settings,
         };
         if let Some(watermark) = setup.foreign_watermark {
-            driver.on_foreign_watermark(watermark.connection_id);
+            driver.on_foreign_watermark(watermark);
         }
         driver
     }
 
     /// Reports the loss of the session that has delivered another store's watermark, unless an earlier process has.
-    fn on_foreign_watermark(&mut self, connection_id: ConnectionId) {
-        if self.foreign_session.as_ref() == Some(&connection_id) {
+    /// Also gives up this store's session, whose messages the application may have processed with the other store.
+    fn on_foreign_watermark(&mut self, watermark: Watermark) {
+        let text = Some(watermark.to_string());
+        if self.foreign_watermark == text {
             return;
         }
-        self.foreign_session = Some(connection_id.clone());
+        self.foreign_watermark = text;
         self.session.is_dirty = true;
         let reason = "the watermark is from another store";
+        self.connection.reason = reason.to_owned();
+        self.session.handle(Input::Stop);
+        self.process_outputs(None);
         self.session.emit(Event::SessionLost {
-            connection_id,
+            connection_id: watermark.connection_id,
             reason: reason.to_owned(),
             unknown: Vec::new(),
         });
@@ -356,7 +361,7 @@ impl Driver {
         let store = self.store.as_ref()?;
         let snapshot = Snapshot {
             client_id: self.client_id,
-            foreign_session: self.foreign_session.clone(),
+            foreign_watermark: self.foreign_watermark.clone(),
             protocol: self.settings.protocol,
             session: self.session.saved_state(self.inbox.processed),
             predecessors: self.predecessors.stored(),

@@ -22,8 +22,8 @@ const FORMAT_VERSION: u32 = 3;
 pub(crate) struct Snapshot {
     /// The random id by which the client names itself in all of its sessions, and in its watermarks.
     pub client_id: Uuid,
-    /// The session that the last watermark from another store has named. Its loss has been reported.
-    pub(super) foreign_session: Option<ConnectionId>,
+    /// The text of the last watermark from another store. That loss has been reported.
+    pub(super) foreign_watermark: Option<String>,
     pub protocol: Protocol,
     pub session: SavedState,
     /// The lost sessions whose tombstones the gateway has yet to forget, oldest first.
@@ -96,7 +96,7 @@ struct Stored {
     #[prost(bytes = "vec", tag = 18)]
     client_id: Vec<u8>,
     #[prost(string, optional, tag = 19)]
-    foreign_session: Option<String>,
+    foreign_watermark: Option<String>,
     #[prost(string, optional, tag = 20)]
     epoch: Option<String>,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
@@ -194,7 +194,7 @@ impl Snapshot {
                 message_bytes_max: terms.message_bytes_max,
             }),
             client_id: self.client_id.into(),
-            foreign_session: self.foreign_session.map(|id| id.to_string()),
+            foreign_watermark: self.foreign_watermark,
             epoch: self.epoch,
             version: FORMAT_VERSION,
         };
@@ -235,7 +235,7 @@ impl Snapshot {
         };
         Some(Self {
             client_id: Uuid::from_slice(&stored.client_id).ok()?,
-            foreign_session: stored.foreign_session.as_deref().map(ConnectionId::new),
+            foreign_watermark: stored.foreign_watermark,
             epoch: stored.epoch,
             protocol,
             session,
@@ -277,7 +277,7 @@ mod tests {
         }];
         Snapshot {
             client_id: Uuid::from_bytes(*b"0123456789abcdef"),
-            foreign_session: Some(ConnectionId::new("f")),
+            foreign_watermark: Some("f".into()),
             epoch: Some("e".into()),
             protocol,
             predecessors: vec![recovery.clone()],
