@@ -88,9 +88,9 @@ export class ConsumedGroup {
 
   /** True if `messages()` keeps its place while the session has no right. */
   get keepsPlace(): boolean {
-    if (!this.#member.context.consumer || this.#member.isLeaving())
-      return false;
-    return this.#member.isForMessages() || this.isBarred;
+    const { context, isLeaving, isForMessages } = this.#member;
+    if (!context.consumer || isLeaving()) return false;
+    return isForMessages() || this.isBarred;
   }
 
   /** True if the consumer has lost its right to the group. See `ReaderState`. */

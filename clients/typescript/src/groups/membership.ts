@@ -114,7 +114,9 @@ export class Membership {
       gap: this.#gap,
       isForMessages: () => this.#isForMessages,
       isLeaving: () => this.#isLeaving,
-      unname: () => (this.#isNamed = false),
+      unname: () => {
+        this.#isNamed = false;
+      },
       openMessages: () => this.#openMessages(),
       rejoin: (reader) => this.#rejoin(reader),
       withdrawRejoins: (reader) => this.#withdrawRejoins(reader),
@@ -531,8 +533,9 @@ export class Membership {
   /** `wasNamed` says whether the lost session's token or handler named the group. */
   continueMessages(wasNamed: boolean, start: Place | undefined): void {
     this.#continueMessages(wasNamed, start);
-    if (this.#consumed.isBarred)
+    if (this.#consumed.isBarred) {
       this.#forgetPlaceIfRolledBack(this.#openMessages());
+    }
     if (this.#isNamed) this.#consumed.noteGapIfStoreLost();
     this.#releaseHandles();
     this.#store();
@@ -541,31 +544,27 @@ export class Membership {
   #continueMessages(wasNamed: boolean, start: Place | undefined): void {
     const reader = this.#readers.messages;
     const isJoined = this.#joinedFor === "messages";
+    const isConsumer = this.#context.consumer !== undefined;
+    const { isBarred } = this.#consumed;
     // Such a reader stays barred until a join is accepted. Otherwise it would lose
     // its place with a join that is refused or given up.
-    const awaitsRight =
-      this.#consumed.isBarred ||
-      (wasNamed && this.#context.consumer !== undefined);
+    const awaitsRight = isBarred || (wasNamed && isConsumer);
     const isWanted =
       this.#isForMessages || (this.#readers.isJoiningMessages && !awaitsRight);
     const wasInGroup =
-      isJoined ||
-      wasNamed ||
-      this.#consumed.isBarred ||
-      reader?.place !== undefined;
+      isJoined || wasNamed || isBarred || reader?.place !== undefined;
     if (reader && isWanted && wasInGroup) {
       this.#rejoinInNewSession(reader);
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
       opened.start(start);
       if (!opened.place) this.#submitRejoin(opened);
-    } else if (this.#consumed.isBarred) {
+    } else if (isBarred) {
       // It waits for a token or a join that brings the group back.
     } else if (wasNamed) {
       const message = "the new session's token does not name the group";
       const refusal = { name: "Forbidden", message };
-      if (this.#context.consumer && !this.#isLeaving)
-        return this.#consumed.bar(refusal);
+      if (isConsumer && !this.#isLeaving) return this.#consumed.bar(refusal);
       this.#noteLoss(refusal);
       this.#closeMessages();
     } else if (reader?.place && this.#precedesSession(reader.place)) {
@@ -700,14 +699,10 @@ export class Membership {
     const reader = this.#readers.messages;
     if (!reader || this.#consumed.isBarred) return;
     const isContinuing = reader.state === "continuing";
-    const wasBarred =
-      this.#context.storedId() < (this.#consumed.barredAfter ?? 0);
-    const isInterrupted =
-      hasOrphans ||
-      wasBarred ||
-      isContinuing ||
-      awaitsContinuation(reader.place) ||
-      this.#gap.isDue;
+    const barredAfter = this.#consumed.barredAfter ?? 0;
+    const isBehind = hasOrphans || this.#context.storedId() < barredAfter;
+    const wasRejoining = isContinuing || awaitsContinuation(reader.place);
+    const isInterrupted = isBehind || wasRejoining || this.#gap.isDue;
     const isWanted = this.#isForMessages || isContinuing;
     if (!isInterrupted || !isWanted) return;
     this.#rejoin(reader);
