@@ -19,6 +19,15 @@ execFileSync(
   [tsc, "--project", root, "--outDir", path.join(out, "types")],
   { stdio: "inherit" },
 );
+// The declarations are CommonJS, which both kinds of module can import. Those for
+// ES modules only export them again, so a program with both kinds has each class
+// once. `"module": "commonjs"` ignores `exports` before TypeScript 6, and finds
+// them through `typesVersions` in package.json.
+writeFileSync(path.join(out, "types/package.json"), '{ "type": "commonjs" }\n');
+for (const entry of ["node", "react", "ai", "server"]) {
+  const file = path.join(out, "types", entry, "index.d.mts");
+  writeFileSync(file, 'export * from "./index.js";\n');
+}
 
 /**
  * The oldest supported browsers. The guide names them, and `lib` in
