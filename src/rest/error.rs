@@ -110,6 +110,16 @@ impl RestError {
         Self::bad_request(target, format!("This operation has no parameter `{name}`."))
     }
 
+    /// Creates the 400 response to `name`, which is `parameter` with brackets, such as `excluded[0]`.
+    pub(super) fn bracketed_parameter(name: &str, parameter: &'static str) -> Self {
+        let spelling = match parameter {
+            "excluded" | "role" | "group" => format!("{parameter}=a&{parameter}=b"),
+            _ => format!("{parameter}=a"),
+        };
+        let message = format!("The parameter `{name}` must have no brackets. Write `{spelling}`.");
+        Self::bad_request(parameter, message)
+    }
+
     /// Creates the 400 response to a body that is invalid for `reason`.
     pub(super) fn invalid_body(reason: String) -> Self {
         Self::bad_request("Request", format!("The request body is invalid: {reason}."))

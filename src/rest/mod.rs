@@ -256,8 +256,7 @@ impl RouterState {
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let version = query.api_version()?;
         let call = route_match.into_call()?;
-        let refused_parameter = query.names().find(|name| call.operation.refuses(name));
-        let refused_parameter = refused_parameter.map(str::to_owned);
+        let parameter_check = call.operation.check_parameters(&query);
         let query = query.retain(call.operation.parameters);
         let caller = self.api.authenticate(&head, &call).await.map_err(|error| {
             self.token_refusals.report(error.as_ref(), &call.hub);
@@ -271,9 +270,7 @@ impl RouterState {
         };
         Payer::charge(&head.extensions, payer);
         let charge = self.admit(&call.hub)?;
-        if let Some(name) = refused_parameter {
-            return Err(RestError::unknown_parameter(&name));
-        }
+        parameter_check?;
         if call.kind == OperationKind::Pull {
             dedup::check_not_repeatable(&head.headers)?;
         }

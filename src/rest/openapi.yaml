@@ -1299,7 +1299,7 @@ components:
     excluded:
       name: excluded
       in: query
-      description: Connections to leave out.
+      description: Connections to leave out, as `excluded=a&excluded=b`. With brackets, as in `excluded[0]=a`, the request gets 400.
       schema: { type: array, items: { type: string } }
     filter:
       name: filter

@@ -58,9 +58,7 @@ async fn handle(
         return Err(RestError::bad_request("Content-Type", message));
     }
     let query = Query::parse(head.uri.query().unwrap_or_default())?;
-    if let Some(name) = query.names().find(|name| call.operation.refuses(name)) {
-        return Err(RestError::unknown_parameter(name));
-    }
+    call.operation.check_parameters(&query)?;
     let caller = Caller::operator();
     audit.start(&caller, &head, call.kind, &query);
     caller.authorize(call.operation.right, call.hub.as_str())?;

@@ -14,6 +14,7 @@ use oncewire_protocol::wire::{
 use percent_encoding::percent_decode_str;
 
 use super::error::RestError;
+use super::query::Query;
 use crate::identity::Right;
 
 /// The action of an operation. The names in the path select its target.
@@ -98,12 +99,35 @@ pub(super) struct Operation {
 }
 
 impl Operation {
+    /// Fails with 400 if `query` has a parameter that the operation refuses, or one of the operation's own with
+    /// brackets. PHP writes a list as `excluded[0]=ID`, and axios as `excluded[]=ID`. If that were ignored, the
+    /// excluded connection would get the message.
+    pub(super) fn check_parameters(&self, query: &Query) -> Result<(), RestError> {
+        for name in query.names() {
+            if let Some((stem, _)) = name.split_once('[')
+                && let Some(parameter) = self.parameter(stem)
+            {
+                return Err(RestError::bracketed_parameter(name, parameter));
+            }
+            if self.refuses(name) {
+                return Err(RestError::unknown_parameter(name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the operation's parameter that is called `name`, in any letter case.
+    fn parameter(&self, name: &str) -> Option<&'static str> {
+        let mut parameters = self.parameters.iter().copied();
+        parameters.find(|parameter| parameter.eq_ignore_ascii_case(name))
+    }
+
     /// Returns true if the query parameter `name` makes a request fail with 400. Oncewire's own operations
     /// refuse every parameter that they do not read. Azure's ignore them, as Azure does, except for `rewind`
     /// where a caller may expect it to work.
-    pub(super) fn refuses(&self, name: &str) -> bool {
+    fn refuses(&self, name: &str) -> bool {
         let is_name = |candidate: &str| candidate.eq_ignore_ascii_case(name);
-        if is_name("api-version") || self.parameters.iter().copied().any(is_name) {
+        if is_name("api-version") || self.parameter(name).is_some() {
             return false;
         }
         match self.kind {

@@ -375,3 +375,36 @@ async fn no_way_in_takes_json_that_is_too_deep_for_the_frame() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_parameter_with_brackets_is_refused_with_its_right_spelling() {
+    let gateway = Gateway::start().await;
+    let mut member = gateway
+        .session(RELIABLE, &Token::user("u").group("g"))
+        .await;
+    let id = id_of(&member);
+    let excluded = "`excluded=a&excluded=b`";
+    for (path, name, spelling) in [
+        (":send", "excluded", excluded),
+        ("groups/g/:send", "Excluded", excluded),
+        (":closeConnections", "excluded", excluded),
+        ("groups/g/:closeConnections", "excluded", excluded),
+        ("users/u/:closeConnections", "excluded", excluded),
+        (":generateToken", "role", "`role=a&role=b`"),
+        (":generateToken", "group", "`group=a&group=b`"),
+        (":send", "filter", "`filter=a`"),
+    ] {
+        for brackets in ["[0]", "[]", "%5B0%5D", "%5b%5d", "[key]"] {
+            let target = format!("{path}?{name}{brackets}={id}");
+            let response = text_request(gateway.address(), &target, "refused")
+                .send()
+                .await;
+            let body = String::from_utf8_lossy(&response.body);
+            assert_eq!(response.status, 400, "{target}: {body}");
+            assert!(body.contains(spelling), "{target}: {body}");
+        }
+    }
+    // Azure ignores what an operation does not read, and a value may have brackets.
+    send_text(&gateway, ":send?other[0]=a&excluded=a[0]", "accepted").await;
+    assert_eq!(texts(&mut member).await, ["accepted"]);
+}
