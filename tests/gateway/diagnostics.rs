@@ -396,7 +396,7 @@ async fn an_event_that_no_handler_takes_is_one_warning_with_the_reason() {
     raw.send_text("s3cret").await;
     assert_eq!(
         raw.expect_close_reason(1011).await,
-        "No event handler of the hub takes this event."
+        "No event handler of the hub takes this event. To join or publish, connect with the subprotocol json.webpubsub.azure.v1."
     );
     gateway
         .wait_for_metric("oncewire_events_failed_total{reason=\"no_handler\"} 4")

@@ -197,7 +197,8 @@ async fn a_frame_of_a_client_that_sends_events_closes_with_1011_while_there_is_n
             raw.send_frame(&frame).await;
             let reason = raw.expect_close_reason(1011).await;
             assert_eq!(
-                reason, "No event handler of the hub takes this event.",
+                reason,
+                "No event handler of the hub takes this event. To join or publish, connect with the subprotocol json.webpubsub.azure.v1.",
                 "{parameters:?}"
             );
         }

@@ -169,10 +169,11 @@ impl Close {
     );
     /// A request was not executed, and closing is the only way to report that to the client.
     pub const INTERNAL_ERROR: Self = Self::new(CloseCode::InternalError, "Internal server error");
-    /// No event handler is configured for the client's event.
+    /// No event handler is configured for the client's event. Often the client has only forgotten its subprotocol,
+    /// which turns each of its frames into an event.
     pub const NO_EVENT_HANDLER: Self = Self::new(
         CloseCode::InternalError,
-        "No event handler of the hub takes this event.",
+        "No event handler of the hub takes this event. To join or publish, connect with the subprotocol json.webpubsub.azure.v1.",
     );
     /// The event's handler has too many calls in flight.
     pub const EVENT_HANDLER_BUSY: Self = Self::new(
