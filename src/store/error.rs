@@ -207,7 +207,9 @@ pub enum StoreErrorCause {
     #[error("the data directory {0} is a file")]
     DirectoryIsFile(String),
     /// The directory holds an incomplete backup.
-    #[error("{0} is an incomplete backup and can't be used: remove it and run the backup again")]
+    #[error(
+        "{0} is an incomplete backup and can't be used: run the backup again, into a new directory"
+    )]
     IncompleteBackup(String),
     /// The directory holds a part of a backup, without the list of its hubs.
     #[error(

@@ -354,7 +354,7 @@ label_values! {
         /// neither loopback nor in `public_urls`. This is checked only while the gateway uses the publicly
         /// known access key of `oncewire dev`, with which any page could sign tokens.
         #[error(
-            "the development key allows only local clients and pages (localhost, 127.0.0.1, [::1]); set your own access key to allow others"
+            "the development key allows only local clients and pages (localhost, 127.0.0.1, [::1]); to allow others, run `oncewire serve` with your own access key"
         )]
         ForeignOrigin = "non_local_origin",
         /// The TLS handshake failed.

@@ -10,7 +10,7 @@ pub struct Dev {
     pub endpoint: String,
     key: String,
     process: String,
-    running: RunningProcess,
+    pub(super) running: RunningProcess,
 }
 
 impl Dev {
@@ -18,7 +18,7 @@ impl Dev {
         Self::start_in(tempfile::tempdir().unwrap(), flags)
     }
 
-    /// Runs `dev` with these settings in `oncewire.toml`, on the `data` in `directory`.
+    /// Runs `dev` with these settings in `oncewire.toml`, on the `.oncewire` in `directory`.
     pub fn with_file(directory: tempfile::TempDir, settings: &str) -> Self {
         std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
         Self::start_in(directory, &["--config", "oncewire.toml"])
@@ -42,11 +42,11 @@ impl Dev {
         }
     }
 
-    /// Runs `oncewire serve` with these settings instead, on the `data` in `directory`. It has the access key
+    /// Runs `oncewire serve` with these settings instead, on the `.oncewire` in `directory`. It has the access key
     /// that commands assume for `dev`.
     pub fn serve(directory: tempfile::TempDir, settings: &str) -> Self {
         std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
-        let arguments = "serve --config oncewire.toml --data-dir data --listen 127.0.0.1:0";
+        let arguments = "serve --config oncewire.toml --data-dir .oncewire --listen 127.0.0.1:0";
         let mut command = oncewire_in(directory.path(), &Vec::from_iter(arguments.split(' ')));
         command.args(["--access-key", oncewire::config::DEVELOPMENT_KEY]);
         let running = RunningProcess::start(&mut command);
@@ -316,7 +316,7 @@ fn wss_works_only_with_a_trusted_certificate() {
     let trusted = dev
         .directory
         .path()
-        .join("data")
+        .join(".oncewire")
         .join(oncewire::edge::SELF_SIGNED_CERTIFICATE_FILE);
     let other = dev.directory.path().join("other.pem");
     std::fs::write(

@@ -1,4 +1,4 @@
-//! The rules and addresses of `oncewire dev`, with and without a configuration file.
+//! The rules, addresses, data directory and warnings of `oncewire dev`, with and without a configuration file.
 
 use std::time::Instant;
 
@@ -195,10 +195,18 @@ fn each_cause_of_a_refused_page_is_logged_once_with_its_remedy() {
     for (headers, _, _) in causes.iter().chain(&causes) {
         let mut stream = TcpStream::connect(address).unwrap();
         let target = "/client/hubs/chat?access_token=not-for-the-log";
-        write!(stream, "GET {target} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
-        let mut line = String::new();
-        BufReader::new(stream).read_line(&mut line).unwrap();
-        assert!(line.contains("403"), "{headers}: {line}");
+        write!(
+            stream,
+            "GET {target} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n\r\n"
+        )
+        .unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(
+            response.starts_with("HTTP/1.1 403"),
+            "{headers}: {response}"
+        );
+        assert!(response.contains("`oncewire serve`"), "{response}");
     }
 
     running.signal("TERM");
@@ -229,5 +237,61 @@ fn a_file_that_dev_cannot_use_is_refused() {
         let mut command = oncewire_in(directory.path(), &["dev", "--config", file]);
         let message = expect_usage_error(&mut command);
         assert!(message.contains(expected), "{message}");
+    }
+}
+
+/// Returns the sorted names in a directory.
+fn names_in(directory: &Path) -> Vec<String> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        names.push(entry.unwrap().file_name().into_string().unwrap());
+    }
+    names.sort();
+    names
+}
+
+#[test]
+fn dev_leaves_the_data_folder_of_a_project_alone_and_has_git_ignore_its_own() {
+    let project = tempfile::tempdir().unwrap();
+    let root = project.path().to_owned();
+    std::fs::create_dir(root.join("data")).unwrap();
+    std::fs::write(root.join("data/prices.csv"), "").unwrap();
+    let dev = Dev::start_in(project, &[]);
+    assert_exits(run(&dev, "send lobby hello"), 0, "");
+    let _project = dev.stop();
+
+    assert_eq!(names_in(&root.join("data")), ["prices.csv"]);
+    let ignored = std::fs::read_to_string(root.join(".oncewire/.gitignore")).unwrap();
+    assert_eq!(ignored, "*\n");
+    let metadata = std::fs::metadata(root.join(".oncewire")).unwrap();
+    assert_eq!(metadata.permissions().mode() & 0o777, 0o700);
+
+    let mut verify = oncewire_in(&root, &["log", "verify"]);
+    assert_exits(run_to_completion(&mut verify), 2, "--data-dir .oncewire");
+    let (_, report, errors) = run_to_completion(verify.args(["--data-dir", ".oncewire"]));
+    assert!(report.contains("hub chat: "), "{report}{errors}");
+}
+
+#[test]
+fn dev_creates_no_folder_of_its_own_if_it_is_given_one_or_needs_none() {
+    for (flags, variable, created) in [
+        ("--data-dir data", None, &["data"][..]),
+        ("--config file.toml", None, &["data"]),
+        ("", Some("ONCEWIRE_DATA_DIR"), &["data"]),
+        ("", Some("ONCEWIRE_DEFAULT_DATA_DIR"), &["data"]),
+        ("--store memory", None, &[]),
+    ] {
+        let project = tempfile::tempdir().unwrap();
+        let root = project.path();
+        std::fs::write(root.join("file.toml"), "data_dir = 'data'").unwrap();
+        let mut command = oncewire_in(root, &["dev", "--listen", "127.0.0.1:0"]);
+        command.args(flags.split_whitespace());
+        command.envs(variable.map(|name| (name, "data")));
+        let running = RunningProcess::start(&mut command);
+        running.line_starting_with("demo page: ");
+        running.signal("TERM");
+        assert_eq!(running.end().0, Some(0));
+        assert_eq!(names_in(root), [created, &["file.toml"]].concat());
+        assert!(!root.join("data/.gitignore").exists());
     }
 }

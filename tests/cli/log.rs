@@ -113,10 +113,7 @@ fn the_gateway_and_the_commands_ignore_foreign_files_with_a_warning() {
         let (code, stdout, stderr) = log(directory.path(), &[command]);
         assert_eq!((code, told(&stderr)), (0, 4), "{stdout}{stderr}");
     }
-    let running = RunningProcess::start(&mut oncewire_in(
-        directory.path(),
-        &["dev", "--listen", "127.0.0.1:0"],
-    ));
+    let running = RunningProcess::start(&mut oncewire_in(directory.path(), &DEV_ON_DATA));
     running.line_starting_with("demo page: ");
     running.signal("TERM");
     let (code, logged) = running.end();
@@ -145,10 +142,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     let directory = tempfile::tempdir().unwrap();
     serve_once(directory.path());
     let original = epoch(directory.path());
-    let running = RunningProcess::start(&mut oncewire_in(
-        directory.path(),
-        &["dev", "--listen", "127.0.0.1:0"],
-    ));
+    let running = RunningProcess::start(&mut oncewire_in(directory.path(), &DEV_ON_DATA));
     running.line_starting_with("demo page: ");
     let socket = directory.path().join("data/control");
     assert_eq!(
@@ -203,7 +197,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     );
     let running = RunningProcess::start(&mut oncewire_in(
         &restored,
-        &["dev", "--listen", "127.0.0.1:0", "--log-format", "json"],
+        &[&DEV_ON_DATA[..], &["--log-format", "json"]].concat(),
     ));
     running.line_starting_with("demo page: ");
     // A stored hub starts without any request for it.
@@ -256,14 +250,14 @@ fn an_unfinished_backup_is_refused_with_advice() {
     serve_once(directory.path());
     std::fs::remove_file(directory.path().join("data/format")).unwrap();
     std::fs::write(directory.path().join("data/copying"), "").unwrap();
-    let mut dev = oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]);
+    let mut dev = oncewire_in(directory.path(), &DEV_ON_DATA);
     let mut inspect = oncewire_in(directory.path(), &["log", "inspect", "--data-dir", "data"]);
     for command in [&mut dev, &mut inspect] {
         let (code, stdout, stderr) = run_to_completion(command);
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
         assert!(
             stderr.contains("data is an incomplete backup")
-                && stderr.contains("run the backup again"),
+                && stderr.contains("run the backup again, into a new directory"),
             "{stderr}"
         );
     }

@@ -816,12 +816,12 @@ fn help_explains_and_shows_no_key() {
     assert_eq!(run_to_completion(&mut oncewire(&["--version"])).0, 0);
 }
 
+/// The arguments that run `dev` on the directory `data`.
+const DEV_ON_DATA: [&str; 5] = ["dev", "--listen", "127.0.0.1:0", "--data-dir", "data"];
+
 /// Runs a gateway on a new data directory, creates a hub, and stops the gateway gracefully.
 fn serve_once(directory: &Path) {
-    let running = RunningProcess::start(&mut oncewire_in(
-        directory,
-        &["dev", "--listen", "127.0.0.1:0"],
-    ));
+    let running = RunningProcess::start(&mut oncewire_in(directory, &DEV_ON_DATA));
     running.line();
     let (endpoint, _) = connection_string(&running.line());
     let line = running.line();
@@ -870,13 +870,10 @@ fn sessions_are_stored_on_disk_by_default_with_owner_only_permissions() {
 #[test]
 fn a_data_directory_that_is_in_use_is_refused_by_name() {
     let directory = tempfile::tempdir().unwrap();
-    let running = RunningProcess::start(&mut oncewire_in(
-        directory.path(),
-        &["dev", "--listen", "127.0.0.1:0"],
-    ));
+    let running = RunningProcess::start(&mut oncewire_in(directory.path(), &DEV_ON_DATA));
     running.line();
     for arguments in [
-        &["dev", "--listen", "127.0.0.1:0"][..],
+        &DEV_ON_DATA[..],
         &["log", "verify", "--data-dir", "data"],
         &["log", "repair", "--data-dir", "data"],
     ] {
@@ -894,10 +891,8 @@ fn a_data_directory_that_is_in_use_is_refused_by_name() {
 fn a_data_directory_that_cannot_be_created_is_refused_by_name() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("data"), "a file").unwrap();
-    let (code, stdout, stderr) = run_to_completion(&mut oncewire_in(
-        directory.path(),
-        &["dev", "--listen", "127.0.0.1:0"],
-    ));
+    let (code, stdout, stderr) =
+        run_to_completion(&mut oncewire_in(directory.path(), &DEV_ON_DATA));
     assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
     assert!(
         stderr.contains("oncewire: the data directory data is a file"),

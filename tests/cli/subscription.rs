@@ -475,7 +475,7 @@ fn the_stored_log_of_a_subscription_is_inspected_verified_and_audited() {
         assert_eq!(code, 0, "{stdout}{stderr}");
         stdout
     };
-    run("log backup --data-dir data --to copy");
+    run("log backup --data-dir .oncewire --to copy");
     let kinds = run("log inspect --data-dir copy");
     for kind in [
         "changes of subscriptions: 1,",
@@ -496,7 +496,7 @@ fn the_stored_log_of_a_subscription_is_inspected_verified_and_audited() {
 /// Stores three messages in a page and a fourth in the log, and lets `harm` do something to the page's file.
 fn check_that_the_loss_of_a_page_is_reported_and_can_be_given_up(harm: fn(PathBuf)) {
     const SETTINGS: &str = "hubs.chat.log_retention_seconds = 3600";
-    const VERIFY: &str = "log verify --data-dir data";
+    const VERIFY: &str = "log verify --data-dir .oncewire";
     let gateway = Dev::serve(tempfile::tempdir().unwrap(), SETTINGS);
     gateway.publish_numbers(1..=3);
     // Messages that are older than their subscription are copied into a page at once.
@@ -506,7 +506,7 @@ fn check_that_the_loss_of_a_page_is_reported_and_can_be_given_up(harm: fn(PathBu
     let directory = gateway.stop();
     assert_eq!(run_in(directory.path(), VERIFY).0, 0);
 
-    let mut pages = std::fs::read_dir(directory.path().join("data/hubs/chat/pages")).unwrap();
+    let mut pages = std::fs::read_dir(directory.path().join(".oncewire/hubs/chat/pages")).unwrap();
     harm(pages.next().unwrap().unwrap().path());
     let (code, stdout, stderr) = run_in(directory.path(), VERIFY);
     assert_eq!(code, 1, "{stdout}{stderr}");

@@ -62,14 +62,19 @@ fn every_command_refuses_an_earlier_directory_or_backup_and_leaves_it_unchanged(
 }
 
 #[test]
-fn dev_says_which_folder_to_delete() {
-    let directory = tempfile::tempdir().unwrap();
-    let root = directory.path().canonicalize().unwrap();
-    let folder = root.join("data");
-    write_old_directory(&folder);
-    let (code, _, error) =
-        run_to_completion(&mut oncewire_in(&root, &["dev", "--listen", "127.0.0.1:0"]));
-    assert_eq!(code, 2, "{error}");
-    let advice = format!("delete the folder {}\n", folder.display());
-    assert!(error.ends_with(&advice), "{error}");
+fn dev_names_a_folder_of_an_earlier_version_but_never_says_to_delete_it() {
+    for (name, flags) in [(".oncewire", &[][..]), ("mine", &["--data-dir", "mine"])] {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let folder = root.join(name);
+        write_old_directory(&folder);
+        let before = contents(&folder);
+        let mut dev = oncewire_in(&root, &["dev", "--listen", "127.0.0.1:0"]);
+        let (code, _, error) = run_to_completion(dev.args(flags));
+        assert_eq!(code, 2, "{error}");
+        let advice = format!("{}, choose a new folder with --data-dir", folder.display());
+        assert!(error.contains(&advice), "{error}");
+        assert!(!error.contains("delete"), "{error}");
+        assert_eq!(contents(&folder), before);
+    }
 }

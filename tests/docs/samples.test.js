@@ -212,7 +212,7 @@ for (const [language, command] of Object.entries(CLIENTS)) {
 
   test(`the ${language} client reports a new session and continues in it`, async (t) => {
     const { reader, client } = await withClientAlone(t, command());
-    await rm(path.join(reader.folder, "data"), { recursive: true });
+    await rm(path.join(reader.folder, ".oncewire"), { recursive: true });
     await dev(reader);
     await until("the new session", () => said(client).length > 1);
     client.child.stdin.write("second\n");
@@ -717,13 +717,13 @@ test("clients and servers trust the certificate of dev --tls, and serve accepts 
   const all = reader.run(trust, { env });
   all.child.stdin.end();
   assert.match((await all.done()).join("\n"), /wss:/);
-  const spoiled = reader.run(trust.replace("data/", "nowhere/"), { env });
+  const spoiled = reader.run(trust.replace(".oncewire/", "nowhere/"), { env });
   spoiled.child.stdin.end();
   assert.notEqual(await within("the end without trust", spoiled.ended), 0);
   gateway.stop();
   await within("its end", gateway.ended);
 
-  const pair = path.join(reader.folder, "data/self-signed.pem");
+  const pair = path.join(reader.folder, ".oncewire/self-signed.pem");
   for (const file of ["cert.pem", "key.pem"])
     await copyFile(pair, path.join(reader.folder, file));
   const serving = reader.run(TLS.block("sh", "--tls-cert"), {

@@ -180,7 +180,8 @@ config_tables! {
         store: Store = Store::Disk;
 
         /// The directory of the disk store, which is created if needed. A relative path starts at the working
-        /// directory. Only one process can use it at a time. The other stores ignore it.
+        /// directory. Only one process can use it at a time. The other stores ignore it. For `oncewire dev`,
+        /// the default is `.oncewire`.
         ///
         /// Danger: it contains the messages and the secret for reconnection tokens. After restoring a backup
         /// that was not made by `oncewire log backup`, you must run `oncewire log repair --restored`.

@@ -154,7 +154,7 @@ pub struct StorageArgs {
     #[arg(long, value_enum, value_name = "STORE", env = "ONCEWIRE_STORE")]
     pub store: Option<Store>,
 
-    /// Directory of the disk store, created if needed [default: ./data]
+    /// Directory of the disk store, created if needed [default: ./data, or ./.oncewire for dev]
     #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
     pub data_dir: Option<PathBuf>,
 

@@ -443,7 +443,7 @@ pub fn epoch_of(info: &StreamInfo) -> Result<LogEpoch> {
             Err(unknown_version(location, version, NATS_LAYOUT_VERSION))
         }
         _ => Err(misconfigured(format!(
-            "{location} was not created by Oncewire: delete it, or choose another nats_prefix"
+            "{location} was not created by Oncewire: choose another nats_prefix"
         ))),
     }
 }

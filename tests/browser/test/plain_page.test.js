@@ -124,7 +124,10 @@ class Scene {
 
 /** Stands in for the user who accepts the browser's warning. */
 async function keyHashOf(reader) {
-  const file = path.join(reader.folder, "data/self-signed-certificate.pem");
+  const file = path.join(
+    reader.folder,
+    ".oncewire/self-signed-certificate.pem",
+  );
   const { publicKey } = new X509Certificate(await readFile(file));
   const key = publicKey.export({ type: "spki", format: "der" });
   return createHash("sha256").update(key).digest("base64");

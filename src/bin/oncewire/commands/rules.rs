@@ -1,7 +1,7 @@
 //! `oncewire rules apply`: asks a running gateway to write the rules from its configuration to its hubs'
 //! logs. An operator uses it to confirm a change of rules that deletes data, such as message ids or history.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use axum::http::Method;
@@ -13,6 +13,7 @@ use oncewire_protocol::wire::HubName;
 
 use super::admin_client::{AdminArgs, AdminClient};
 use super::client::escape_controls;
+use super::dev;
 use crate::failure::{Failure, print};
 use crate::process::block_on;
 
@@ -34,7 +35,7 @@ pub struct ApplyArgs {
     admin: AdminArgs,
 
     /// Data directory of the gateway, if it has no admin listener [default: data_dir from the configuration
-    /// file, else ./data]
+    /// file, else ./data, else ./.oncewire]
     #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
     data_dir: Option<PathBuf>,
 
@@ -85,13 +86,16 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
 ///
 /// - Through the admin API, if `--url` is given, or both `admin_listen` and `admin_key` are set.
 /// - Through the Unix socket on which a running gateway listens in its data directory, if `--data-dir` is
-///   given or that socket exists.
+///   given, or that socket exists in the configured directory or in that of `oncewire dev`.
 /// - Through the admin API at `admin_listen` or, if that is not set, at the admin address of `oncewire dev`.
 async fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     let config = args.admin.load_config()?;
     let has_admin_api =
         args.admin.url.is_some() || config.admin_listen.is_some() && config.admin_key.is_some();
-    let data_dir = args.data_dir.as_ref().unwrap_or(&config.data_dir);
+    let directory_in_use = [config.data_dir.as_path(), Path::new(dev::DATA_DIRECTORY)]
+        .into_iter()
+        .find(|directory| directory.join(CONTROL_SOCKET).exists());
+    let data_dir = args.data_dir.as_deref().or(directory_in_use);
     let method = if args.dry_run {
         Method::GET
     } else {
@@ -101,7 +105,7 @@ async fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     if let Some(hub) = &args.hub {
         query.push(("hub", hub.as_str()));
     }
-    if !has_admin_api && (args.data_dir.is_some() || data_dir.join(CONTROL_SOCKET).exists()) {
+    if !has_admin_api && let Some(data_dir) = data_dir {
         return Ok(control::call(data_dir, method, "rule-changes", &query).await?);
     }
     let client = AdminClient::new(&args.admin, config)?;

@@ -3,9 +3,12 @@
 mod greeting;
 mod supervisor;
 
+use std::fs::{self, DirBuilder};
 use std::net::SocketAddr;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use oncewire::config::{
@@ -22,9 +25,16 @@ use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
 use crate::process::supervised::{self, SupervisorSocket};
 
+/// The data directory of `dev`, unless the user gives one. The other commands' default, `data`, is often a folder of
+/// the project in which `dev` runs.
+pub const DATA_DIRECTORY: &str = ".oncewire";
+
 /// The last section of `dev --help`.
 pub const NOTES: &str = "\
 The development key is public, so this gateway listens on loopback only.
+
+Unless you give a data directory, the data is in ./.oncewire, which Git ignores. To look at it,
+stop the gateway and run `oncewire log inspect --data-dir .oncewire`.
 
 Without --config, all groups of every hub have history and presence. With it, the hubs have the
 file's rules, and its access_key, admin_key, public_urls, allowed_origins, trusted_proxies and
@@ -136,6 +146,8 @@ fn build_overrides(args: &DevArgs) -> Result<Overrides, Failure> {
         storage: args.storage.clone(),
         ..Overrides::default()
     };
+    let default_data_dir = &mut overrides.storage.defaults.default_data_dir;
+    default_data_dir.get_or_insert_with(|| DATA_DIRECTORY.into());
     for listener in &args.previous_listeners {
         let (name, address) = listener.split_once('=').unwrap_or_default();
         let address = Some(address.parse().map_err(usage_failure)?);
@@ -172,11 +184,25 @@ fn check_data_directory(config: &Config) -> Result<(), Failure> {
     {
         let path = std::path::absolute(&config.data_dir)?;
         return Err(usage_failure(format!(
-            "{error}. To start without that data, delete the folder {}",
+            "{error}. To start without the data in {}, choose a new folder with --data-dir",
             path.display()
         )));
     }
     Ok(())
+}
+
+/// Creates `DATA_DIRECTORY` with a `.gitignore`. That keeps the messages and the secret out of commits. Tailwind obeys
+/// the file too, and would otherwise make Vite reload the page after each write.
+fn create_ignored_directory() -> std::io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(DATA_DIRECTORY)?;
+    let file = Path::new(DATA_DIRECTORY).join(".gitignore");
+    if file.symlink_metadata().is_ok() {
+        return Ok(());
+    }
+    fs::write(file, "*\n")
 }
 
 /// Logs what `serve` would warn of, and the settings of `file` that are not in effect.
@@ -214,6 +240,10 @@ fn run_gateway(config: Config, overrides: Overrides, args: &DevArgs) -> Result<(
     let file = args.config.as_deref();
     if let Some(file) = file {
         warn_about_file(file, &config)?;
+    }
+    if config.store == Store::Disk && config.data_dir == Path::new(DATA_DIRECTORY) {
+        create_ignored_directory()
+            .with_context(|| format!("can't create the data directory {DATA_DIRECTORY}"))?;
     }
     let reload_source = file.is_some().then_some((file, overrides));
     let prepare = |gateway: Gateway| gateway.with_supervisor(true);

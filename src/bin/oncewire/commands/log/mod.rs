@@ -206,7 +206,8 @@ impl LocationArgs {
         }
         match self.cluster.load_config() {
             Err(ConfigError::Cluster(ClusterConfigError::NoServers)) => {
-                let message = "no store is specified: use --data-dir, --nats-url, or --config";
+                let message = "no store is specified: use --data-dir, --nats-url, or --config. For the data of \
+                               `oncewire dev`, use --data-dir .oncewire";
                 let directory = data_directory(
                     self.env_data_dir.as_deref(),
                     self.cluster.config.as_deref(),
