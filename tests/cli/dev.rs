@@ -295,3 +295,22 @@ fn dev_creates_no_folder_of_its_own_if_it_is_given_one_or_needs_none() {
         assert!(!root.join("data/.gitignore").exists());
     }
 }
+
+#[test]
+fn dev_and_listen_say_that_groups_have_no_wildcards() {
+    const NOTICE: &str = "groups have no wildcards";
+    let dev = Dev::start(&[]);
+    // A hub's warnings are throttled, so each name has a hub of its own.
+    for (hub, group) in [("a", "room.*"), ("b", "room/#"), ("c", "room.>")] {
+        let arguments = ["listen", "#general", group, "--hub", hub];
+        let listener = RunningProcess::start(&mut dev.command(&arguments));
+        let notice = listener.log_line_with(&[NOTICE]);
+        assert!(notice.contains(group), "{notice}");
+        dev.running.log_line_with(&["WARN", NOTICE, group]);
+    }
+
+    let url = dev.client_url(&["--group", "by.token.*"]);
+    let arguments = ["listen", "--connect", url.trim_end()];
+    let _listener = RunningProcess::start(&mut oncewire(&arguments));
+    dev.running.log_line_with(&["WARN", NOTICE, "by.token.*"]);
+}

@@ -213,6 +213,8 @@ pub(super) struct HubTask {
     /// The time of the last warning that the hub's history is full.
     history_warned_at: Option<Instant>,
     dropped_presence_throttle: LogThrottle,
+    /// The log throttle for joins of groups whose names look like patterns.
+    joined_pattern_throttle: LogThrottle,
     /// The log throttles for dead letters, by hub and subscription.
     dead_letter_throttle: KeyedLogThrottle<String>,
     /// The log throttle for `disconnected` events that are dropped because too many are pending.
@@ -309,6 +311,7 @@ impl HubTask {
             evicted_ids_throttle: throttle("message ids were forgotten early"),
             history_warned_at: None,
             dropped_presence_throttle: throttle("presence events were dropped"),
+            joined_pattern_throttle: throttle("groups with names like patterns were joined"),
             dead_letter_throttle: KeyedLogThrottle::new("jobs became dead letters"),
             notifications_full_throttle: LogThrottle::new("`disconnected` events were dropped", ""),
             appends: FuturesUnordered::new(),
@@ -491,6 +494,17 @@ impl HubTask {
                 hub = %self.name,
                 "the hub's history is full, so its oldest messages are dropped before they expire: to keep them \
                  longer, raise history_bytes_max"
+            );
+        }
+        // Such a name is valid, so only `oncewire dev` warns of it.
+        if let Some(group) = &stats.joined_pattern
+            && self.config.borrow().logs_refusals
+            && self.joined_pattern_throttle.should_log(Instant::now())
+        {
+            tracing::warn!(
+                hub = %self.name,
+                group = group.as_str(),
+                "groups have no wildcards: a member of this group gets only the messages sent to exactly this name"
             );
         }
         for (subscription, cause) in &stats.deaths {

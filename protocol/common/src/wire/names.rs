@@ -141,6 +141,13 @@ impl GroupName {
         }
         Ok(Self(name.into()))
     }
+
+    /// Returns true if the name has a wildcard of another service, as in `room.*`, `room/#` (MQTT) or `room.>`
+    /// (NATS). Here, such a name is that of one ordinary group.
+    pub fn looks_like_pattern(&self) -> bool {
+        let name = self.as_str();
+        name.contains('*') || name.ends_with("/#") || name.ends_with(".>")
+    }
 }
 
 impl EventName {

@@ -6,10 +6,11 @@
 use super::refusals::Refusals;
 use super::verdict::{IgnoreReason, Verdict};
 use crate::log::{
-    AckRecord, Body, CommandRecord, DeathCause, MessageRecord, StreamChange, Streamed,
+    AckRecord, Body, CommandRecord, DeathCause, MessageRecord, SessionRecord, StreamChange,
+    Streamed,
 };
 use crate::session::Rejection;
-use crate::wire::{Downstream, ErrorName, SubscriptionName};
+use crate::wire::{Downstream, ErrorName, GroupName, SubscriptionName};
 
 /// A count of messages and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -129,6 +130,8 @@ pub struct Stats {
     pub streams: StreamStats,
     /// The subscriptions that have new dead letters, each with the cause of one. A name may be repeated.
     pub deaths: Vec<(SubscriptionName, DeathCause)>,
+    /// The latest joined group whose name looks like a pattern, such as `room.*`.
+    pub joined_pattern: Option<GroupName>,
     /// The latest requests of clients that were refused, with or without an ack id.
     pub refusals: Refusals,
 }
@@ -152,9 +155,22 @@ impl Stats {
                 if let Body::Message(MessageRecord::Streamed(streamed)) = body {
                     self.streams.record(streamed);
                 }
+                self.record_joined_pattern(body);
             }
             Verdict::Ignored(IgnoreReason::Rejected(rejection)) => self.record_rejection(rejection),
             Verdict::Ignored(_) => {}
+        }
+    }
+
+    fn record_joined_pattern(&mut self, body: &Body) {
+        let groups = match body {
+            Body::Session(SessionRecord::Opened(opened)) => &opened.groups,
+            Body::Session(SessionRecord::Joined { groups, .. })
+            | Body::Command(CommandRecord::Added { groups, .. }) => groups,
+            _ => return,
+        };
+        if let Some(group) = groups.iter().find(|group| group.looks_like_pattern()) {
+            self.joined_pattern = Some(group.clone());
         }
     }
 

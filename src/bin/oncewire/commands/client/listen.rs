@@ -69,6 +69,11 @@ async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Fail
     for group in &args.groups {
         let after = join(&client, group.as_str(), args).await?;
         rewound_after.insert(group.as_str(), after);
+        if group.looks_like_pattern() {
+            print_notice(&format!(
+                "groups have no wildcards: only messages sent to exactly {group} will arrive"
+            ));
+        }
     }
     let mut printer = Printer::new();
     let mut remaining = args.count.unwrap_or(u64::MAX);
