@@ -20,6 +20,11 @@ use super::signals::{ReloadSignal, StopSignals};
 use crate::failure::{Failure, usage_failure};
 use crate::progress::PolledBar;
 
+/// The time without work after which a thread of Tokio's blocking pool exits. On a busy machine, Tokio starts a new thread
+/// whenever a finished one is slow to report back, and then uses all in turn. Each keeps about 2 MiB in the allocator. With
+/// the default of 10 s, a start with 200 hubs had up to 60 such threads.
+const BLOCKING_THREAD_IDLE_TIME: Duration = Duration::from_millis(20);
+
 /// Extra time requested from systemd at shutdown, beyond the drain (the period over which sockets are
 /// closed). It lets the last clients leave and the hubs' logs close.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
@@ -53,6 +58,7 @@ pub fn run(
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .on_thread_park(oncewire::idle_memory::collect_if_due)
+        .thread_keep_alive(BLOCKING_THREAD_IDLE_TIME)
         .build()
         .context("can't start the runtime")?;
     let outcome = runtime.block_on(async {
