@@ -112,6 +112,16 @@ const REJECTED = {
     [HANDLE, HANDLE_END, sent(3), read(4)],
     STRICT,
   ],
+  "a hole after a refused leave and a handle's close": [
+    /missed 4/,
+    [END, LEFT, HANDLE, HANDLE_END, read(2), read(3), sent(4), read(5)],
+    { ...STRICT, first: [READY, read(1)] },
+  ],
+  "a hole after a message for a closed handle has reached the group's reader": [
+    /missed 4/,
+    [END, LEFT, HANDLE, sent(3), HANDLE_END, sent(4), READY, got(3), read(5)],
+    STRICT,
+  ],
   "a hole after a join that follows a leave": [
     /missed 4/,
     [END, read(3), READY, sent(4), read(5)],
@@ -330,11 +340,6 @@ const ACCEPTED = {
     [END, read(3), sent(4), READY, read(5)],
     STRICT,
   ],
-  "nothing between a message that was under way when a handle closed, and a join":
-    [
-      [END, LEFT, HANDLE, sent(3), HANDLE_END, sent(4), READY, got(3), read(5)],
-      STRICT,
-    ],
   "nothing after a message that a leave's ack has overtaken": [
     [END, sent(3), LEFT, got(3), sent(4), read(5)],
     STRICT,

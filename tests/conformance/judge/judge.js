@@ -21,7 +21,7 @@
  * | `message` | `reader`, `id` | when the application gets the message, or for a consumer, commits it |
  * | `gap` | `reader` | when the client reports a gap |
  * | `end` | `reader` | before it leaves. It is owed nothing more until another `ready` |
- * | `left` | `reader` | when that leave is answered. A message that is sent later and reaches it shows that it reads again |
+ * | `left` | `reader` | when that leave has its outcome, even an unknown one. A message that is sent later and reaches it shows that it reads again |
  * | `job`, `completed` | `id` | when a job of an ordered subscription begins, and when its completion is accepted |
  *
  * Equal messages have the same `id`, and follow each other in their group. `transaction` and `stream` name what a

@@ -72,7 +72,7 @@ function isOwed(reader, message, { previous, next }, run) {
   const joinedAt = reader.ready.findLast((time) => time < message.sentAt);
   if (joinedAt !== undefined && staysFrom(joinedAt)) return true;
   if (!reader.isStrict || !previous || !staysFrom(previous.time)) return false;
-  const leftAt = leftBefore(reader, next.time, run);
+  const leftAt = leftBefore(reader, next.time);
   const isAfterLeave = (one) => one.message.sentAt > leftAt;
   // A message that was under way at a leave does not show that the reader is back in its group.
   if (!isAfterLeave(previous)) return false;
@@ -80,22 +80,11 @@ function isOwed(reader, message, { previous, next }, run) {
 }
 
 /** Returns when the reader's last leave before `time` is known to have been executed, or -1 without such a leave. */
-function leftBefore(reader, time, run) {
-  const calls = leavesOf(reader, run).filter((calledAt) => calledAt < time);
-  if (calls.length === 0) return -1;
-  const calledAt = Math.max(...calls);
+function leftBefore(reader, time) {
+  const calledAt = reader.end.findLast((endAt) => endAt < time);
+  if (calledAt === undefined) return -1;
   const answers = [...reader.left, ...reader.ready];
   return Math.min(...answers.filter((answeredAt) => answeredAt > calledAt));
-}
-
-/** Returns when leaves were called that concern the reader. For a group's own reader, a handle that closes may be one. */
-function leavesOf(reader, run) {
-  if (reader.isHandle) return reader.end;
-  const calls = [];
-  for (const other of run.readers.values()) {
-    if (other.group === reader.group) calls.push(...other.end);
-  }
-  return calls;
 }
 
 /** Returns true if a rewind that begins with `first` must also have `message`, which is later. */

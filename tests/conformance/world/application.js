@@ -209,13 +209,13 @@ export class Application {
     const world = this.#world;
     const reader = world.readers.of(group);
     const call = ++reader.callCount;
+    if (command === "leave") reader.lastLeave = call;
     reader.isJoinCalled = command === "join";
     const what = `the ${command} of ${group}`;
     const lacksRole = world.rights[group] === "named";
     this.#request(command, { group }, what, (outcome) => {
       const isLatest = call === reader.callCount;
-      const isAnswered = outcome !== "unknown";
-      if (command === "leave" && isLatest && isAnswered) reader.onLeft();
+      if (call === reader.lastLeave) reader.onLeft();
       if (outcome === "acknowledged") {
         if (command === "join" && isLatest && !reader.isOwed) reader.onReady();
         return;

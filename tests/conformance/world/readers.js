@@ -8,6 +8,8 @@ class Reader {
   /** Counts its joins and leaves, and says whether the last one was a join. */
   callCount = 0;
   isJoinCalled = false;
+  /** The `callCount` of its last leave. */
+  lastLeave;
   hasEnded = false;
   highestId = 0;
   gapCount = 0;
