@@ -16,12 +16,15 @@ const FEATURES = [
 
 const CUT = { event: "cut" };
 const LOSS = { event: "sessionEnd" };
+const LOSS_OF_A = { ...LOSS, connectionId: "a" };
 const STOP = { event: "stop" };
 const START = { event: "start" };
 const SETTLED = { event: "settled" };
 const RIGHTS = { event: "rights", group: "g" };
 const GAP = { event: "gap", reader: "r" };
 const READY = { event: "ready", reader: "r" };
+const JOIN = { event: "join", reader: "r" };
+const ANSWER = { event: "answer", reader: "r" };
 const END = { event: "end", reader: "r" };
 const LEFT = { event: "left", reader: "r" };
 const HANDLE = { event: "open", reader: "h", group: "g", isHandle: true };
@@ -174,6 +177,18 @@ const REJECTED = {
     [{ event: "rights", group: "other" }, GAP],
     PLAIN,
   ],
+  "a gap for a join that was answered before the loss": [
+    /without a cause/,
+    [END, LEFT, JOIN, ANSWER, READY, LOSS, GAP],
+  ],
+  "a gap for a join in the session after the loss": [
+    /without a cause/,
+    [END, LEFT, LOSS_OF_A, session("b"), JOIN, GAP, ANSWER, READY],
+  ],
+  "a gap for an unanswered join in one session": [
+    /without a cause/,
+    [END, LEFT, JOIN, CUT, GAP, ANSWER, READY],
+  ],
   "a gap that history could fill": [
     /without a cause/,
     [LOSS, sent(3), GAP, read(4)],
@@ -265,7 +280,7 @@ const REJECTED = {
   ],
   "two new sessions for one loss": [
     /session b was lost/,
-    [session("a"), { ...LOSS, connectionId: "a" }, session("b"), session("c")],
+    [session("a"), LOSS_OF_A, session("b"), session("c")],
   ],
   "a job after its completion": [
     /after its completion/,
@@ -281,8 +296,14 @@ const ACCEPTED = {
   ],
   "a gap without history": [[LOSS, sent(3), GAP, read(4)], PLAIN],
   "a gap in a group whose join was unanswered at the loss": [
-    [read(1), LOSS, sent(2), GAP, READY, read(3)],
+    [JOIN, read(1), LOSS, sent(2), GAP, ANSWER, READY, read(3)],
     { first: [] },
+  ],
+  "a gap for a join that was sent before the client knew of the loss": [
+    [END, LEFT, LOSS_OF_A, JOIN, session("b"), GAP, ANSWER, READY, read(3)],
+  ],
+  "a gap of a handle whose join was unanswered at the loss": [
+    [END, LEFT, HANDLE, sent(3), LOSS, HANDLE_GAP],
   ],
   "a gap of a token's handle that had no place at the loss": [
     [HANDLE, LOSS, HANDLE_GAP, read(3)],

@@ -17,6 +17,7 @@
  * | `rights` | `group` | before the client's access to the group changes |
  * | `settled` | | when all faults have ended, the queue is empty, and each reader has a message that was sent after that |
  * | `open` | `reader`, `group`, `isHandle`?, `isStrict`?, `rewind`? | before the reader's first event |
+ * | `join`, `answer` | `reader` | before a group's own reader joins while it is owed nothing, and when that join has any outcome |
  * | `ready` | `reader` | when its join has succeeded, or its token has put it into the group |
  * | `message` | `reader`, `id` | when the application gets the message, or for a consumer, commits it |
  * | `gap` | `reader` | when the client reports a gap |

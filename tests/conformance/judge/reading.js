@@ -130,8 +130,7 @@ function causeOf(reader, time, run) {
   const loss = run.between("sessionEnd", settledAt, time);
   if (!loss) return undefined;
   if (group.historyMax === 0) return "no history";
-  const isJoining = !group.inToken && loss.time < readyAt(reader);
-  if (isJoining && lastMessageOf(reader, loss.time)) {
+  if (hasLostJoin(group, settledAt, time, run)) {
     return "a join that was unanswered at the loss";
   }
   // It reads such a group at once, but has a place only when it is ready.
@@ -162,4 +161,41 @@ function causeOf(reader, time, run) {
     return "the limit of history";
   }
   return undefined;
+}
+
+/** Returns true if, between two times, a session was lost that may have had an unanswered join of the group (rule 2.9). */
+function hasLostJoin(group, from, to, run) {
+  const joins = joinsOf(group, run).filter(({ calledAt }) => from < calledAt);
+  for (const loss of run.all("sessionEnd")) {
+    if (loss.time < from || to < loss.time) continue;
+    // Until the client learns of the loss, it still sends its joins to the lost session.
+    const sentBefore = Math.min(to, replacedAt(loss, run));
+    for (const { calledAt, answeredAt = Infinity } of joins) {
+      if (calledAt < sentBefore && loss.time < answeredAt) return true;
+    }
+  }
+  return false;
+}
+
+/** Returns when the client has reported the successor of a lost session, or Infinity if that is not known. */
+function replacedAt(loss, run) {
+  if (!loss.connectionId) return Infinity;
+  const isSuccessor = ({ connectionId, time }) =>
+    loss.time < time && connectionId !== loss.connectionId;
+  return run.all("session").find(isSuccessor)?.time ?? Infinity;
+}
+
+/** Returns the joins that begin the reading of a group. A handle of a token's group reads without one. */
+function joinsOf(group, run) {
+  const joins = [];
+  for (const reader of run.readers.values()) {
+    if (reader.group !== group) continue;
+    if (reader.isHandle && !group.inToken) {
+      joins.push({ calledAt: reader.time, answeredAt: readyAt(reader) });
+    }
+    for (const [index, calledAt] of reader.join.entries()) {
+      joins.push({ calledAt, answeredAt: reader.answer[index] });
+    }
+  }
+  return joins;
 }

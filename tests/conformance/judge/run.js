@@ -74,6 +74,8 @@ export class Run {
       case "message":
         this.#receive(reader(), fields);
         break;
+      case "join":
+      case "answer":
       case "ready":
       case "gap":
       case "end":
@@ -120,6 +122,8 @@ export class Run {
       /** By id, how many of the equal messages it has had. */
       counts: new Map(),
       received: [],
+      join: [],
+      answer: [],
       ready: [],
       gap: [],
       end: [],

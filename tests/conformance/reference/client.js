@@ -224,7 +224,7 @@ export class Client {
     this.#lastSequenceId = session.sequenceId;
     const keepsUrl = session.hadNormalClose && this.breaks("1.17");
     this.#needsUrl = !keepsUrl && !this.breaks("1.1");
-    this.requests.onSessionLost(session);
     this.groups.onSessionLost();
+    this.requests.onSessionLost(session);
   }
 }

@@ -31,8 +31,10 @@ export class Groups {
 
   join(name, onOutcome) {
     const { breaks, requests } = this.#client;
-    const group = this.#get(name);
+    this.#get(name);
     const onAck = (outcome, ack) => {
+      // The ack of an earlier leave may have replaced the group.
+      const group = this.#get(name);
       const isUndone =
         ack?.error?.name === "Duplicate" && this.#members?.has(name) === false;
       if (isUndone && !breaks("4.8")) return this.join(name, onOutcome);
@@ -54,7 +56,7 @@ export class Groups {
       const old = this.#get(name);
       if (outcome === "acknowledged") {
         requests.remove(old.request);
-        this.#groups.delete(name);
+        this.#groups.set(name, new Group(name));
         if (breaks("3.3")) this.#get(name).place = old.place;
       }
       onOutcome(outcome);
@@ -75,7 +77,8 @@ export class Groups {
       if (isRolledBack(group.place, position) && !breaks("3.3")) {
         group.place = undefined;
       }
-      if (!group.isRead && isNamed && !breaks("3.2")) group.place = position;
+      const isNew = !group.isRead && !group.isInterrupted;
+      if (isNew && isNamed && !breaks("3.2")) group.place = position;
       const canContinue = level >= 3 && group.isInterrupted && group.place;
       const mayJoin = group.isJoined || (isNamed && !breaks("3.4"));
       if (canContinue && mayJoin) {
@@ -109,9 +112,15 @@ export class Groups {
   }
 
   onSessionLost() {
+    const { breaks, level, requests } = this.#client;
+    const countsJoins =
+      level >= 2 && !breaks("no gap after an unanswered join");
     for (const group of this.#groups.values()) {
-      this.#client.requests.remove(group.request);
-      group.isInterrupted = group.isRead;
+      requests.remove(group.request);
+      if (group.isRead) group.isInterrupted = true;
+      if (countsJoins && requests.isJoining(group.name)) {
+        group.isInterrupted = true;
+      }
       group.isContinuing = false;
       group.dropThrough = 0;
     }

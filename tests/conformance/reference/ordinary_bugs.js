@@ -47,6 +47,11 @@ export const ORDINARY_BUGS = {
     title: "the resume URL does not grow",
     message: /has awps_connection_id more than once/,
   },
+  "no gap after an unanswered join": {
+    rule: "2.9",
+    title: "what a session has got before its join's ack is lost with a gap",
+    message: /waiting for the event gap/,
+  },
   "late gap": {
     rule: "3.7",
     title: "without history, the gap comes before the next message",

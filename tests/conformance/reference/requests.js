@@ -39,6 +39,14 @@ export class Requests {
     return this.#queue.some(({ ackId }) => ackId);
   }
 
+  /** Returns true if a join of the group has been sent in this session, and has no outcome. */
+  isJoining(group) {
+    return this.#queue.some(
+      ({ frame, ackId }) =>
+        ackId && frame.type === "joinGroup" && frame.group === group,
+    );
+  }
+
   publish(group, data, onOutcome) {
     const frame = { type: "sendToGroup", group, dataType: "text", data };
     this.add({ frame, onOutcome });

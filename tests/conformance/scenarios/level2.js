@@ -230,9 +230,28 @@ const TOMBSTONES = [
       const [outcome] = await stage.client.outcomes([join]);
       if (outcome === "unknown" && stage.client.has("unknownJoins")) return;
       await stage.expectOutcomes([join], "acknowledged");
-      await stage.expectRead(plain, [], [GAP]);
+      await stage.expectRead(plain, [GAP]);
     },
   })),
+  {
+    rule: "2.9",
+    title: "what a session has got before its join's ack is lost with a gap",
+    async run(stage) {
+      const { client, kept } = stage;
+      await stage.start();
+      stage.lose("ack", "message");
+      const join = client.request("join", { group: kept });
+      await stage.untilAnswered("joinGroup");
+      await stage.send(kept, "hello");
+      await stage.untilForwarded("hello");
+      await stage.loseSession();
+      await stage.untilNewSession();
+      const [outcome] = await client.outcomes([join]);
+      if (outcome === "unknown" && client.has("unknownJoins")) return;
+      await stage.expectOutcomes([join], "acknowledged");
+      await stage.expectRead(kept, [GAP], [GAP, "hello"]);
+    },
+  },
 ];
 
 async function forgetTombstone(stage) {

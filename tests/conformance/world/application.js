@@ -213,7 +213,10 @@ export class Application {
     reader.isJoinCalled = command === "join";
     const what = `the ${command} of ${group}`;
     const lacksRole = world.rights[group] === "named";
+    const beginsToRead = command === "join" && !reader.isOwed;
+    if (beginsToRead) reader.onJoin();
     this.#request(command, { group }, what, (outcome) => {
+      if (beginsToRead) reader.onAnswer();
       const isLatest = call === reader.callCount;
       if (call === reader.lastLeave) reader.onLeft();
       if (outcome === "acknowledged") {

@@ -23,6 +23,14 @@ class Reader {
     world.record({ event: "open", reader: name, group, ...fields });
   }
 
+  onJoin() {
+    this.#record("join", "joins");
+  }
+
+  onAnswer() {
+    this.#record("answer", "has the answer to its join");
+  }
+
   onReady() {
     if (this.isExcused) return;
     this.isOwed = true;
