@@ -117,3 +117,79 @@ def test_a_join_is_refused_if_its_session_has_ended_for_a_bad_frame(script):
     assert script.groups.due(1000) == []
     with pytest.raises(Refused, match="bad frame"):
         script.groups.raise_if_refused("a")
+
+
+def leave(script):
+    script.groups.open("a", None, None)
+    script.ack(script.request(), 11)
+    script.groups.leave("a")
+
+
+@pytest.mark.parametrize("named", [[], ["a"]])
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_join_that_is_unanswered_when_the_session_is_lost_is_a_gap(
+    script, named, has_left
+):
+    if has_left:
+        leave(script)
+    script.groups.open("a", None, None)
+    script.request()
+    script.connect(20, named)
+    script.ack(script.request(), 21)
+    script.send(22)
+    assert script.received() == ["gap", 22]
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_join_that_has_had_no_effect_is_no_gap(script, is_sent):
+    script.groups.open("a", None, None)
+    if is_sent:
+        script.groups.on_ack(script.request(), "InternalServerError", "", 0)
+        script.groups.postponed.clear()
+    script.connect(20)
+    script.ack(script.request(), 21)
+    script.send(22)
+    assert script.received() == [22]
+
+
+def test_a_join_after_a_leave_gets_nothing_from_before_the_leave(script):
+    leave(script)
+    script.groups.open("a", None, None)
+    request = script.request()
+    script.send(12)
+    script.ack(request, 15, rewoundAfter=2)
+    script.send(13, 16)
+    assert script.received() == [16]
+
+
+def test_what_is_dropped_for_a_join_whose_ack_is_lost_is_a_gap(script):
+    leave(script)
+    script.groups.open("a", None, None)
+    script.request()
+    script.groups.on_socket_end(is_for_bad_frame=False)
+    script.groups.on_attached(["a"], [], [])
+    request = script.request()
+    script.send(15)
+    script.ack(request, 16, rewoundAfter=1)
+    script.send(17)
+    assert script.received() == ["gap", 17]
+
+
+@pytest.mark.parametrize("knows_of_the_loss", [False, True])
+def test_a_leave_holds_if_its_session_is_lost_and_the_next_socket_drops(
+    script, knows_of_the_loss
+):
+    script.connect(10, ["a"])
+    if knows_of_the_loss:
+        script.groups.on_session_lost(None)
+        script.groups.leave("a")
+        script.groups.on_connected({"position": f"{EPOCH}.20", "groups": ["a"]})
+    else:
+        script.groups.leave("a")
+        script.connect(20, ["a"])
+    script.request()
+    script.send(21)
+    script.groups.on_socket_end(is_for_bad_frame=False)
+    script.groups.on_attached(["a"], ["a"], [])
+    assert script.request()["type"] == "leaveGroup"
+    assert script.received() == []

@@ -1,6 +1,7 @@
 """A reader of `Client` gets each message once and in order, or is told of a gap."""
 
 import asyncio
+import logging
 import sys
 import threading
 
@@ -8,6 +9,7 @@ import pytest
 from device import JOIN, SEND, joined, read
 from oncewire_client import AsyncClient, Hub, Message, Refused, Unauthorized
 from oncewire_client._client import groups, session
+from oncewire_client._client.helpers import log_later
 from oncewire_client._client.inbox import Inbox
 from oncewire_client._client.link import CLOSE_TO_RESUME
 from oncewire_client._client.socket import SUBPROTOCOL
@@ -266,6 +268,39 @@ def test_a_join_whose_ack_is_lost_rewinds_once(device, relay, admin, access):
     send(admin, "room.a", 2)
     relay.heal()
     assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([1, 2], 0)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_missing_the_reply_because_a_join_had_no_ack_is_a_gap(
+    device, relay, admin, restarts
+):
+    client = device.connect()
+    relay.lose("ack", "message")
+    reader = client.group("room.a")
+    client.enqueue("room.a", "hello")
+    until(lambda: len(relay.seen("ack")) >= 2)
+    with device.lost_session():
+        send(admin, "room.a", "reply")
+        if restarts:
+            client.close()
+    if restarts:
+        reader = device.start().group("room.a")
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 1)
+
+
+def test_a_lost_session_is_a_warning_only_once_the_program_reads(device, caplog):
+    client = device.connect()
+    with device.lost_session():
+        client.close()
+    client = device.start()
+    client.publish("plain", 1)
+    # The log keeps its order, so an earlier warning would come before this line.
+    client._async._engine.post(lambda: log_later(logging.WARNING, "published"))
+    until(lambda: "published" in caplog.text)
+    assert "is lost" not in caplog.text
+
+    client.messages()
+    until(lambda: "pass on_gap to messages()" in caplog.text)
 
 
 def test_a_gap_is_reported_only_beyond_history(device, admin, access, caplog):

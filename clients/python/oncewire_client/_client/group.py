@@ -39,6 +39,8 @@ class Wish(enum.StrEnum):
 #
 #      any state --- leave() ---> LEFT --- ack of a join ---> LIVE or REWINDING
 #                                   +----- a new session ---> NEW
+#
+#      NEW or LEFT --- the session is lost before the ack of a join ---> INTERRUPTED
 class State(enum.StrEnum):
     NEW = enum.auto()
     """The session has never been in the group, so nothing can be missing."""
@@ -73,6 +75,10 @@ class Group:
     """True if the client may have no role to join, and must then wait for the server."""
     has_had_history: bool = False
     """True once the inbox has had a message that a rewind could bring again."""
+    unanswered_joins: int = 0
+    """The joins without the reader's `rewind` that were sent, and have had no ack. Each
+    may have put the session into the group.
+    """
 
     def __post_init__(self) -> None:
         """Restores the types that JSON has lost."""
@@ -118,9 +124,15 @@ class Group:
             seen = max(self.place, self.joined_at)
         return f"{self.start}~{seen}"
 
+    def on_session_lost(self) -> None:
+        self.interrupt()
+        if self.unanswered_joins:
+            self.state = State.INTERRUPTED
+        self.unanswered_joins = 0
+
     def on_new_session(self, position: Place) -> None:
         self.drop_through = 0
-        if self.state is State.LEFT:
+        if self.state is State.LEFT and self.wish is not Wish.LEAVE:
             self.state = State.NEW
         if self.start and not self.start.is_before(position):
             # The hub's storage was rolled back, so it uses these revisions again.
@@ -140,7 +152,9 @@ class Group:
     def on_awaited_ack(self, ack: Frame, inbox: Inbox) -> None:
         """Takes the ack of the join for which `awaits_ack` was true."""
         has_asked_for_messages = self.rewind or self.state is State.INTERRUPTED
-        if has_asked_for_messages and not ack.get("complete"):
+        # An earlier join may have brought messages, which were dropped for lack of its ack.
+        has_dropped = self.state is State.LEFT and self.unanswered_joins > 0
+        if has_dropped or (has_asked_for_messages and not ack.get("complete")):
             inbox.add_gap(self.name)
         self.drop_through = ack.get("rewoundAfter", 0)
         self.state = State.LIVE
@@ -181,6 +195,7 @@ class Group:
             self.state = State.INTERRUPTED
 
     def on_refused(self) -> None:
+        self.unanswered_joins = 0
         if self.rewind:
             # This reader got nothing, so the next one's rewind must still apply.
             self.wish = Wish.NOTHING

@@ -153,8 +153,9 @@ class Groups:
         self._rejected.clear()
         for name in list(self._groups):
             group = self._edit(name)
-            group.interrupt()
-            if group.state is State.LEFT and group.wish is not Wish.JOIN:
+            group.on_session_lost()
+            has_request = group.wish in (Wish.JOIN, Wish.LEAVE)
+            if group.state is State.LEFT and not has_request:
                 del self._groups[name]
                 self._due.discard(name)
 
@@ -176,13 +177,16 @@ class Groups:
             if len(self.in_flight) >= self._joins_max:
                 break
             ack_id = self._next_ack_id()
-            frame = to_json({**self._request(self._groups[name]), "ackId": ack_id})
+            group = self._edit(name)
+            frame = to_json({**self._request(group), "ackId": ack_id})
             if len(frame) > frame_bytes_max:
                 reason = "The request is above message_bytes_max."
-                self._refuse(self._edit(name), "BadRequest", reason)
-            else:
-                self.in_flight[ack_id] = name
-                frames.append(frame)
+                self._refuse(group, "BadRequest", reason)
+                continue
+            if group.wish is not Wish.LEAVE and not group.rewind:
+                group.unanswered_joins += 1
+            self.in_flight[ack_id] = name
+            frames.append(frame)
         return frames
 
     def on_ack(
@@ -191,6 +195,7 @@ class Groups:
         """`sequence_id` is that of the session's last message."""
         name = self.in_flight.pop(ack["ackId"])
         group = self._edit(name)
+        group.unanswered_joins = max(group.unanswered_joins - 1, 0)
         if error in TEMPORARY_ERRORS:
             self.postponed.add(name)
         elif group.wish is Wish.LEAVE:
@@ -241,6 +246,7 @@ class Groups:
         else:
             group.on_other_ack(ack, sequence_id, self._inbox)
         group.is_added_by_server = False
+        group.unanswered_joins = 0
         if group.state is State.INTERRUPTED:
             self._due.add(group.name)
 

@@ -94,6 +94,7 @@ class AsyncReader:
         self._is_closed = False
         self._is_reading = False
         self._claim()
+        caller.engine.post(self._session.on_reader)
         self._opening: Answer[None] | None = caller.engine.submit(join)
 
     async def get(self, timeout: float | None = None) -> AsyncReceivedMessage:

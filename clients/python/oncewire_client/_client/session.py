@@ -64,6 +64,9 @@ class Session:
         self._store = store
         self._queue_max = queue_max
         self._warned_of_gap_at = -math.inf
+        self._has_reader = False
+        self._unreported_loss: str | None = None
+        """The id of a lost session, until the program has a reader."""
         self.progressed_at = -math.inf
         """The last time that the queue came closer to being sent, by `time.monotonic`."""
         self.load()
@@ -129,11 +132,22 @@ class Session:
 
     def on_lost(self, tombstone: Frame | None) -> None:
         """Keeps the keys, so that a restart can ask for the tombstone again."""
-        log_later(logging.WARNING, SESSION_LOST, self.connection_id)
+        self._unreported_loss = self.connection_id
+        self._warn_of_loss()
         self._warned_of_gap_at = -math.inf
         self.can_resume = False
         self.outbox.on_session_lost(tombstone)
         self.groups.on_session_lost(tombstone)
+
+    def on_reader(self) -> None:
+        self._has_reader = True
+        self._warn_of_loss()
+
+    def _warn_of_loss(self) -> None:
+        """A program that only publishes, such as a cron job, has missed nothing."""
+        if self._has_reader and self._unreported_loss:
+            log_later(logging.WARNING, SESSION_LOST, self._unreported_loss)
+            self._unreported_loss = None
 
     def warn_of_gap(self, name: str) -> None:
         now = time.monotonic()
