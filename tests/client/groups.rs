@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use oncewire_client::{
     Acknowledge, Builder, Client, Content, Error, ErrorName, Event, FileStore, Message,
 };
@@ -23,6 +24,11 @@ scenarios!(
 
 async fn next(client: &Client) -> Message {
     with_timeout(client.next_message()).await.unwrap()
+}
+
+/// Asks for a message, without waiting for one.
+fn start_reading(client: &Client) {
+    assert!(client.next_message().now_or_never().is_none());
 }
 
 /// Ends the client's session. It can open another after `Hub::cut`.
@@ -238,6 +244,7 @@ fn without_a_callback_a_lost_session_and_its_gaps_are_one_warning_each() {
         let client = with_timeout(hub.builder_for(&token).connect())
             .await
             .unwrap();
+        start_reading(&client);
         for losses in 1..=2 {
             hub.rest("POST", "users/ann/:closeConnections", "").await;
             wait_until(async || count("Handle Event::SessionLost") == losses).await;
@@ -245,6 +252,25 @@ fn without_a_callback_a_lost_session_and_its_gaps_are_one_warning_each() {
             with_timeout(client.publish("other", "")).await.unwrap();
             assert_eq!(count("Handle Event::Gap"), losses);
         }
+    });
+}
+
+#[test]
+fn a_lost_session_is_a_warning_only_once_the_program_reads() {
+    run(Setup::Json, async |hub| {
+        let capture = LogCapture::start();
+        let count = |text| capture.log().text().matches(text).count();
+        let token = Token::user("ann").group("a");
+        let client = with_timeout(hub.builder_for(&token).connect())
+            .await
+            .unwrap();
+        hub.rest("POST", "users/ann/:closeConnections", "").await;
+        // The gap follows the loss.
+        wait_until(async || count("Handle Event::Gap") == 1).await;
+        assert_eq!(count("Handle Event::SessionLost"), 0);
+
+        start_reading(&client);
+        assert_eq!(count("Handle Event::SessionLost"), 1);
     });
 }
 

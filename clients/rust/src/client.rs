@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use crate::command::{Ack, AckIdSource, Command, Reading, Received, UnreadBytes};
 use crate::content::{Content, group_name};
 use crate::error::Error;
+use crate::event::warn_of_earlier_loss;
 use crate::handle::{DropNotifier, Handle, PendingAck, UNASSIGNED};
 use crate::message::Message;
 use crate::presence::Presence;
@@ -321,7 +322,8 @@ impl Client {
     /// Fails with the reason why the client has stopped. If the client has stopped because of a failure, the
     /// messages that it had already received are returned before the error.
     pub async fn next_message(&self) -> Result<Message, Error> {
-        self.reading.has_reader.store(true, Ordering::Relaxed);
+        self.reading.has_reader.store(true, Ordering::SeqCst);
+        warn_of_earlier_loss(&self.reading);
         if self.reading.has_dropped.swap(false, Ordering::Relaxed) {
             return Err(Error::MessagesDropped);
         }

@@ -142,12 +142,14 @@ impl Received {
 }
 
 /// What the driver and `Client::next_message` tell each other about the reading of messages.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Reading {
     /// True once the application has asked for a message, or if it acknowledges messages itself.
     pub has_reader: AtomicBool,
     /// True if the next read must report that messages are gone.
     pub has_dropped: AtomicBool,
+    /// True from the loss of a session until that is logged, which waits for `has_reader`.
+    pub has_unreported_loss: AtomicBool,
 }
 
 /// A guard that adds a message's size to the total of unread messages, and subtracts it on drop.

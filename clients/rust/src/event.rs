@@ -2,9 +2,11 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use oncewire_common::wire::{AckError, ConnectionId, GroupName, Upstream, UserId};
 
+use crate::command::Reading;
 use crate::error::{ConnectError, Error};
 
 const GAP_WARNING: &str = "messages of this group, and perhaps of others, may be missing. Handle Event::Gap in \
@@ -99,26 +101,51 @@ impl Event {
 }
 
 /// Logs the events of a client that has no callback for them.
-#[derive(Default)]
 pub(crate) struct EventLog {
+    reading: Arc<Reading>,
     /// One lost session can leave a gap in each of many groups, so only the first of those is a warning.
     has_warned_of_gap: bool,
 }
 
 impl EventLog {
+    pub fn new(reading: Arc<Reading>) -> Self {
+        Self {
+            reading,
+            has_warned_of_gap: false,
+        }
+    }
+
     pub fn write(&mut self, event: &Event) {
         match event {
             Event::Gap { .. } if !self.has_warned_of_gap => {
                 self.has_warned_of_gap = true;
                 tracing::warn!(?event, "{GAP_WARNING}");
             }
-            Event::SessionLost { .. } => {
+            Event::SessionLost { unknown, .. } => {
                 self.has_warned_of_gap = false;
-                tracing::warn!(?event, "{SESSION_LOST_WARNING}");
+                // Requests with an unknown outcome also concern a program that reads nothing.
+                if !unknown.is_empty() || self.reading.has_reader.load(Ordering::SeqCst) {
+                    tracing::warn!(?event, "{SESSION_LOST_WARNING}");
+                    return;
+                }
+                tracing::debug!(?event, "oncewire client");
+                let reading = &self.reading;
+                reading.has_unreported_loss.store(true, Ordering::SeqCst);
+                warn_of_earlier_loss(reading);
             }
             _ if event.is_warning() => tracing::warn!(?event, "oncewire client"),
             _ => tracing::debug!(?event, "oncewire client"),
         }
+    }
+}
+
+/// Logs a session that was lost before the program's first read, once that read has begun. A program that only
+/// publishes, such as a cron job, has missed nothing.
+pub(crate) fn warn_of_earlier_loss(reading: &Reading) {
+    if reading.has_reader.load(Ordering::SeqCst)
+        && reading.has_unreported_loss.swap(false, Ordering::SeqCst)
+    {
+        tracing::warn!("{SESSION_LOST_WARNING}");
     }
 }
 

@@ -47,7 +47,7 @@ use uuid::Uuid;
 
 use crate::command::{Capacity, Command, Reading, Received, Reply, UnreadBytes};
 use crate::error::Error;
-use crate::event::Event;
+use crate::event::{Event, EventLog};
 use crate::settings::{Acknowledge, Settings};
 use crate::socket::Dialer;
 use crate::terms::SharedTerms;
@@ -169,6 +169,7 @@ impl Driver {
             snapshot.session,
             &snapshot.state_ack_ids,
             setup.on_event,
+            EventLog::new(Arc::clone(&setup.reading)),
             capacity_for,
         );
         let has_foreign_watermark = setup.foreign_watermark.is_some();

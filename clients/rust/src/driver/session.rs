@@ -95,6 +95,7 @@ impl Session {
         saved: SavedState,
         state_ack_ids: &BTreeSet<AckId>,
         on_event: Option<EventCallback>,
+        log: EventLog,
         mut capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
         // An outstanding request of the application holds permits from the limits on outstanding requests and
@@ -128,7 +129,7 @@ impl Session {
             effects: Vec::new(),
             is_dirty: false,
             on_event,
-            log: EventLog::default(),
+            log,
             started_at: Instant::now(),
         }
     }

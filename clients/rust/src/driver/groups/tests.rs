@@ -1,7 +1,7 @@
 //! Rejoins and repeats, with the gateway's answers given by hand.
 
 use std::collections::BTreeSet;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use oncewire_common::client::{Input, Output, SavedState};
 use oncewire_common::wire::{
@@ -9,6 +9,7 @@ use oncewire_common::wire::{
 };
 
 use super::*;
+use crate::event::EventLog;
 use crate::settings::Settings;
 
 fn name() -> GroupName {
@@ -67,6 +68,7 @@ impl Fixture {
             SavedState::default(),
             &BTreeSet::new(),
             Some(on_event),
+            EventLog::new(Arc::default()),
             |_| None,
         );
         session.handle(Input::Start);
