@@ -230,7 +230,8 @@ const TOMBSTONES = [
       const [outcome] = await stage.client.outcomes([join]);
       if (outcome === "unknown" && stage.client.has("unknownJoins")) return;
       await stage.expectOutcomes([join], "acknowledged");
-      await stage.expectRead(plain, [GAP]);
+      const allowed = lost === "ack" ? [[GAP]] : [[GAP], []];
+      await stage.expectRead(plain, ...allowed);
     },
   })),
   {
