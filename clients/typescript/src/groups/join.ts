@@ -1,6 +1,6 @@
 /** The options and results of a join, and its frame. */
 import type { Request } from "../requests/request.js";
-import type { Metadata, Upstream } from "../wire/frames.js";
+import type { Metadata, Response, Upstream } from "../wire/frames.js";
 import { check } from "../wire/validation.js";
 
 export interface JoinOptions {
@@ -51,6 +51,23 @@ export function optionsOf({
   frame,
 }: Request): JoinOptions & { rewind?: string } {
   return frame.type === "joinGroup" ? frame : {};
+}
+
+/** True for an interrupted join that has no rewind to bring back what it missed. */
+export function leavesGap(join: Request): boolean {
+  return join.isInterrupted === true && optionsOf(join).rewind === undefined;
+}
+
+/**
+ * True if the rewind of an interrupted join may not reach back to its first try.
+ * The last 20 messages do if there are only 19. A position always does.
+ */
+export function fallsShort(join: Request, { rewound = 0 }: Response): boolean {
+  const { rewind = "" } = optionsOf(join);
+  if (!join.isInterrupted) return false;
+  const isCount = /^\d+$/.test(rewind);
+  const isTime = /^\d+[smh]$/.test(rewind);
+  return isTime || (isCount && rewound >= Number(rewind));
 }
 
 export function groupOf({ frame }: Request): string | undefined {

@@ -19,7 +19,7 @@ import type {
 } from "../wire/frames.js";
 import { ConsumedGroup, type Consumer } from "./consumer.js";
 import type { DueGap, Gaps } from "./gaps.js";
-import { groupOf, joinFrame, optionsOf } from "./join.js";
+import { fallsShort, groupOf, joinFrame, optionsOf } from "./join.js";
 import { PendingGap } from "./pending_gap.js";
 import {
   awaitsContinuation,
@@ -276,6 +276,8 @@ export class Membership {
     if (!this.#readers.joins.has(request)) return this.#store();
     const reader = this.#readers.joins.get(request);
     this.#readers.joins.delete(request);
+    // The application has yet to get this ack.
+    if (fallsShort(request, response)) response.complete = false;
 
     if (!reader) this.#onMessagesJoinOutcome(request, response);
     else if (reader.state === "closed") this.#onLateOutcome(response, reader);
@@ -553,6 +555,11 @@ export class Membership {
       this.#isForMessages || (this.#readers.isJoiningMessages && !awaitsRight);
     const wasInGroup =
       isJoined || wasNamed || isBarred || reader?.place !== undefined;
+    // Only a reader that stays in the group catches up on what the join has missed.
+    const catchesUp = wasInGroup && !this.#isLeaving;
+    if (!catchesUp && this.#readers.hasJoinWithGap()) {
+      this.#context.gaps.onLost(this.name);
+    }
     if (reader && isWanted && wasInGroup) {
       this.#rejoinInNewSession(reader);
     } else if (this.#isNamed) {
@@ -580,6 +587,7 @@ export class Membership {
     if (isContinued || !this.#readers.isNew(reader)) {
       return this.#rejoinInNewSession(reader);
     }
+    if (this.#readers.hasJoinWithGap(reader)) reader.noteGap();
     reader.onEarlyInterruption();
     if (this.#isNamed && reader.state === "joining") reader.start(start);
   }

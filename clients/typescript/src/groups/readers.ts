@@ -1,6 +1,7 @@
 /** The readers of one group, and their joins that have no answer yet. */
 import type { Request } from "../requests/request.js";
 import type { MessageFrame } from "../wire/frames.js";
+import { leavesGap } from "./join.js";
 import { type Listener, Reader, type ReaderKind } from "./reader.js";
 
 export class Readers {
@@ -62,6 +63,11 @@ export class Readers {
   /** True for a handle whose first join has no ack. */
   isNew(reader: Reader): boolean {
     return this.joinsOf(reader).some(({ isRejoin }) => !isRejoin);
+  }
+
+  /** See `leavesGap`. Without a reader, it is about the joins of `join()`. */
+  hasJoinWithGap(reader?: Reader): boolean {
+    return this.joinsOf(reader).some(leavesGap);
   }
 
   /** Whether a message must wait for the ack of a join. */

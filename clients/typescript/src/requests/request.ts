@@ -86,6 +86,11 @@ export interface Request extends SubmitOptions {
   /** True for a plain publish once a later one has taken effect. */
   isOvertaken?: boolean;
   /**
+   * True for a join that a lost session may have executed. The group's messages
+   * since then have ended with that session.
+   */
+  isInterrupted?: boolean;
+  /**
    * True once it was refused for now, or had to wait for another request. Later
    * requests may then be executed before it.
    */

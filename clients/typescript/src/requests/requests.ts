@@ -76,6 +76,7 @@ interface StoredRequest extends Pick<
   isCounting?: boolean;
   hasState?: boolean;
   isOvertaken?: boolean;
+  isInterrupted?: boolean;
 }
 
 export interface RequestsOwner {
@@ -434,6 +435,12 @@ export class Requests {
     return failed.filter((request) => isUnknown(request) && !request.scope);
   }
 
+  /** See `Request.isInterrupted`. */
+  markInterrupted(join: Request): void {
+    join.isInterrupted = true;
+    this.#store(join);
+  }
+
   /**
    * Closes the gaps between the ack ids that a new session inherits. Its
    * tombstone keeps only a few ranges, and would lose the oldest requests.
@@ -711,6 +718,7 @@ export class Requests {
       isCounting: request.countdown === "running" || undefined,
       hasState: request.hasState,
       isOvertaken: request.isOvertaken,
+      isInterrupted: request.isInterrupted,
     } satisfies StoredRequest);
   }
 

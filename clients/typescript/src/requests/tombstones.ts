@@ -73,6 +73,10 @@ export class Tombstones {
    */
   onSessionLost(tombstone: Tombstone | undefined): void {
     if (tombstone) this.#apply(tombstone);
+    const joins = this.#requests.filter(({ type }) => type === "joinGroup");
+    for (const join of joins) {
+      if (mayHaveArrived(join, tombstone)) this.#requests.markInterrupted(join);
+    }
     const error = this.#refusal;
     if (!error) return;
     // The next session would otherwise repeat joins, leaves and publishes with
@@ -136,6 +140,18 @@ function wasExecuted({ frame }: Request, tombstone?: Tombstone): boolean {
   const ackId = frame.ackId!;
   const ranges = tombstone?.executed ?? [];
   return ranges.some(([first, last]) => first <= ackId && ackId <= last);
+}
+
+/**
+ * A tombstone does not list a refused request, so a later request counts too. A
+ * handle of a token's group reads from its join on, even if that is refused.
+ */
+function mayHaveArrived(request: Request, tombstone?: Tombstone): boolean {
+  if (request.copies === 0) return false;
+  const ackId = request.frame.ackId!;
+  if (!tombstone || ackId < tombstone.knownFrom) return true;
+  const ranges = tombstone.executed ?? [];
+  return ranges.some(([, last]) => last >= ackId);
 }
 
 function settlesJob({ frame }: Request): boolean {

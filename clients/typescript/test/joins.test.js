@@ -1,0 +1,303 @@
+/** Joins, leaves and closed handles whose acks are late, or are lost with the socket or the session. */
+import assert from "node:assert/strict";
+import { after, describe, test } from "node:test";
+
+import { memoryStore } from "oncewire-client";
+import { Hub } from "oncewire-client/server";
+
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Relay } from "./support/relay.js";
+import { collect, CONFIG, connect, until, within } from "./support/scene.js";
+import { watchTimeline } from "./support/timeline.js";
+
+const CONCURRENT = { concurrency: true };
+const ROLES = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
+/** The prefixes of the groups' names. */
+const KINDS = { "with history": "kept", "without history": "plain" };
+
+const gateway = await Gateway.start({ after }, { toml: CONFIG });
+const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 240 });
+
+let scenes = 0;
+
+/** A client behind a relay, and a group of its own. */
+class Scene {
+  store = memoryStore();
+  claims = { roles: ROLES };
+  /** The gaps and messages of the group, in the order in which the application learns of them. */
+  log = [];
+
+  static async start(t, prefix, claimsOf = () => ({})) {
+    const scene = new Scene();
+    scene.t = t;
+    scene.group = `${prefix}.${++scenes}`;
+    Object.assign(scene.claims, claimsOf(scene.group));
+    scene.relay = await Relay.start(t, [gateway]);
+    await scene.connect();
+    return scene;
+  }
+
+  /** Starts the first client, or the next one of the store. */
+  async connect() {
+    const { endpoint } = this.relay;
+    const getUrl = () =>
+      hub.clientUrl({ user: "ada", endpoint, ...this.claims });
+    this.client = await connect(this.t, undefined, {
+      getUrl,
+      store: this.store,
+    });
+    this.client.on("gap", () => this.log.push("gap"));
+  }
+
+  async read(messages = this.client.messages()) {
+    for await (const { group, data } of messages) {
+      if (group === this.group) this.log.push(data.json);
+    }
+  }
+
+  async send(...values) {
+    for (const json of values) await hub.publish(this.group, { json });
+  }
+
+  /** Sends a last message, and returns the log up to it. */
+  async logUpTo(last) {
+    await this.send(last);
+    await until(`the message ${last}`, () => this.log.includes(last));
+    return this.log;
+  }
+
+  async isMember() {
+    const path = `groups/${this.group}/connections`;
+    return (await hub.request("GET", path)).value.length > 0;
+  }
+
+  idle() {
+    return until("all acks", () => this.client.outstanding === 0);
+  }
+
+  /** Drops the gateway's frames after its greeting. The returned function waits for that many acks among them. */
+  loseFrames() {
+    let acks = 0;
+    this.relay.down = (frame) => {
+      if (frame.type === "system") return frame;
+      if (frame.type === "ack") acks++;
+    };
+    return (count) => until(`${count} acks`, () => acks >= count);
+  }
+
+  /** Keeps requests from the gateway. Returns a list that gets, for each, the function that passes it on. */
+  holdRequests() {
+    const held = [];
+    this.relay.up = (frame, pass) => {
+      if (frame.ackId === undefined) return frame;
+      held.push(() => pass(frame));
+    };
+    return held;
+  }
+
+  /** Answers the next request of a type with a temporary error, without passing it on. */
+  async refuseNext(type) {
+    let refused;
+    this.relay.up = (frame) => {
+      if (refused || frame.type !== type) return frame;
+      refused = frame;
+      // The relay needs an ack to replace, from a request that has no effect.
+      return { type: "leaveGroup", group: "other", ackId: frame.ackId + 1000 };
+    };
+    this.relay.down = (frame) => {
+      if (!refused || frame.ackId !== refused.ackId + 1000) return frame;
+      const error = { name: "InternalServerError", message: "try again" };
+      return { type: "ack", ackId: refused.ackId, success: false, error };
+    };
+    await new Promise((resolve) => {
+      this.client.on("frame", ({ frame }) => frame.error && resolve());
+    });
+  }
+
+  reconnect() {
+    this.relay.mend();
+    this.relay.cut();
+  }
+
+  /** Cuts the link until the relay is mended, and ends the session. */
+  async endSession() {
+    const { connectionId } = this.client;
+    this.relay.refusal = "reset";
+    this.relay.cut();
+    await hub.request("DELETE", `connections/${connectionId}`);
+  }
+
+  /** Lets the gateway execute `join` and a publish, and then ends the session before any answer. */
+  async loseJoinAndPublish(join) {
+    const lostAcks = this.loseFrames();
+    const reader = await join();
+    const published = this.client.publish(this.group, { json: "hello" });
+    published.catch(() => {});
+    await lostAcks(2);
+    await this.endSession();
+    await this.send("reply");
+    return reader;
+  }
+}
+
+/** Each begins to read the scene's group, and returns the promise of the join as `ready`. */
+const READERS = {
+  "a handle"(scene, options) {
+    const handle = scene.client.group(scene.group, options);
+    void scene.read(handle);
+    return handle;
+  },
+  "messages()"(scene, options) {
+    void scene.read();
+    const ready = scene.client.join(scene.group, options);
+    ready.catch(() => {});
+    return { ready };
+  },
+};
+
+describe(
+  "a join that is unanswered when its session is lost",
+  CONCURRENT,
+  () => {
+    for (const [who, join] of Object.entries(READERS)) {
+      for (const [kind, prefix] of Object.entries(KINDS)) {
+        test(`is a gap for ${who}, in a group ${kind}`, async (t) => {
+          const scene = await Scene.start(t, prefix);
+          const { ready } = await scene.loseJoinAndPublish(() => join(scene));
+          let wasMember;
+          scene.client.on(
+            "gap",
+            () => (wasMember = scene.client.outstanding === 0),
+          );
+          scene.relay.mend();
+          await within("the join", ready);
+          assert.deepEqual(await scene.logUpTo("next"), ["gap", "next"]);
+          assert.ok(wasMember);
+        });
+      }
+
+      test(`is one gap for ${who}, if the next session is lost before it gets the join`, async (t) => {
+        const scene = await Scene.start(t, "kept");
+        const { ready } = await scene.loseJoinAndPublish(() => join(scene));
+        scene.relay.mend();
+        const held = scene.holdRequests();
+        await until("the second join", () => held.length > 0);
+        await scene.endSession();
+        scene.relay.mend();
+        await within("the join", ready);
+        assert.deepEqual(await scene.logUpTo("next"), ["gap", "next"]);
+      });
+
+      test(`is no gap for ${who}, if the gateway never got it`, async (t) => {
+        const scene = await Scene.start(t, "kept");
+        const held = scene.holdRequests();
+        const { ready } = join(scene);
+        void scene.client.publish(scene.group, { json: "hello" });
+        await until("the requests", () => held.length === 2);
+        await scene.endSession();
+        scene.relay.mend();
+        await within("the join", ready);
+        await scene.idle();
+        assert.deepEqual(await scene.logUpTo("next"), ["hello", "next"]);
+      });
+
+      for (const [rewind, expected] of [
+        [0, ["gap"]],
+        [1, ["gap", "reply"]],
+        [3, ["hello", "reply"]],
+        ["epoch", ["hello", "reply"]],
+      ]) {
+        test(`gives ${who} with the rewind ${rewind} ${expected.join(" and ")}`, async (t) => {
+          const scene = await Scene.start(t, "kept");
+          const { ready } = await scene.loseJoinAndPublish(() =>
+            join(scene, { rewind }),
+          );
+          scene.relay.mend();
+          await within("the join", ready);
+          assert.deepEqual(await scene.logUpTo("next"), [...expected, "next"]);
+        });
+      }
+    }
+
+    test("is a gap for a handle of a token's group, which has no role to join", async (t) => {
+      const claimsOf = (group) => ({
+        groups: [group],
+        roles: ["webpubsub.sendToGroup"],
+      });
+      const scene = await Scene.start(t, "kept", claimsOf);
+      const handle = await scene.loseJoinAndPublish(() =>
+        READERS["a handle"](scene),
+      );
+      scene.relay.mend();
+      await within("the join", handle.ready);
+      assert.deepEqual(
+        [await scene.logUpTo("next"), handle.gaps],
+        [["gap", "next"], 1],
+      );
+    });
+
+    test("is a gap for a hook", async (t) => {
+      const scene = await Scene.start(t, "kept");
+      const snapshot = await scene.loseJoinAndPublish(() =>
+        watchTimeline(t, scene.client, scene.group, 0),
+      );
+      scene.relay.mend();
+      await until("the list", () => !snapshot().isLoading);
+      assert.equal(snapshot().gaps, 1);
+    });
+
+    test("is no gap for messages(), if that has joined before and catches up", async (t) => {
+      const scene = await Scene.start(t, "kept");
+      await within("the join", READERS["messages()"](scene).ready);
+      await scene.loseJoinAndPublish(() => void scene.client.join(scene.group));
+      scene.relay.mend();
+      await scene.idle();
+      assert.deepEqual(await scene.logUpTo("next"), ["hello", "reply", "next"]);
+    });
+
+    test("is a gap for messages(), if it follows an unanswered leave", async (t) => {
+      const scene = await Scene.start(t, "kept");
+      const { client, group } = scene;
+      await within("the join", READERS["messages()"](scene).ready);
+      const lostAcks = scene.loseFrames();
+      const calls = [client.leave(group), client.join(group)];
+      await lostAcks(2);
+      await scene.endSession();
+      scene.relay.mend();
+      await within("the outcomes", Promise.all(calls));
+      assert.deepEqual(await scene.logUpTo("next"), ["gap", "next"]);
+    });
+
+    for (const when of ["before", "after"]) {
+      test(`is a gap for messages(), if the page is reloaded ${when} it learns of the loss`, async (t) => {
+        const scene = await Scene.start(t, "kept");
+        const { client, relay } = scene;
+        await scene.loseJoinAndPublish(() => READERS["messages()"](scene));
+        if (when === "after") {
+          client.on("sessionLost", () => (relay.refusal = "reset"));
+          relay.mend();
+          await until("the loss", () => client.events.sessionLost.length > 0);
+        }
+        await client.suspend();
+        relay.mend();
+        await scene.connect();
+        void scene.read();
+        await scene.idle();
+        assert.deepEqual(await scene.logUpTo("next"), ["gap", "next"]);
+      });
+    }
+
+    test("is no gap for messages(), if the previous page had only stored it", async (t) => {
+      const scene = await Scene.start(t, "kept");
+      await scene.endSession();
+      await until("the outage", () => scene.client.status === "reconnecting");
+      READERS["messages()"](scene);
+      await scene.client.suspend();
+      scene.relay.mend();
+      await scene.connect();
+      void scene.read();
+      await scene.idle();
+      assert.deepEqual(await scene.logUpTo("next"), ["next"]);
+    });
+  },
+);
