@@ -301,3 +301,96 @@ describe(
     });
   },
 );
+
+describe("a leave while the session is lost", CONCURRENT, () => {
+  /** Makes the calls without a session, and lets the next session execute them without answering. */
+  async function loseAcksOf(t, prefix, calls) {
+    const scene = await Scene.start(t, prefix);
+    await within("the join", READERS["messages()"](scene).ready);
+    await scene.logUpTo(1);
+    await scene.endSession();
+    await scene.send(2);
+    for (const call of calls) scene.client[call](scene.group).catch(() => {});
+    scene.relay.mend();
+    // The first ack is the rejoin's.
+    await scene.loseFrames()(1 + calls.length);
+    return scene;
+  }
+
+  for (const [kind, prefix] of Object.entries(KINDS)) {
+    for (const calls of [
+      ["leave"],
+      ["leave", "join", "leave"],
+      ["leave", "join"],
+    ]) {
+      for (const loss of ["socket", "page", "session"]) {
+        test(`${calls.join(", ")} holds if the ${loss} is lost before the acks, in a group ${kind}`, async (t) => {
+          const scene = await loseAcksOf(t, prefix, calls);
+          if (loss === "page") await scene.client.suspend();
+          if (loss === "session") await scene.endSession();
+          scene.reconnect();
+          if (loss === "page") {
+            await scene.connect();
+            void scene.read();
+          }
+          await scene.idle();
+          assert.equal(await scene.isMember(), calls.at(-1) === "join");
+
+          await within("the last join", scene.client.join(scene.group));
+          const values = (await scene.logUpTo(3)).filter(
+            (entry) => entry !== "gap",
+          );
+          assert.deepEqual(values, [...new Set(values)]);
+        });
+      }
+    }
+  }
+});
+
+describe("a request that was refused for now", CONCURRENT, () => {
+  for (const calls of [
+    ["join", "leave"],
+    ["leave", "join"],
+  ]) {
+    test(`does not undo a ${calls[1]} that is in flight behind it`, async (t) => {
+      const scene = await Scene.start(t, "kept");
+      const refusal = scene.refuseNext(`${calls[0]}Group`);
+      const results = calls.map((call) => scene.client[call](scene.group));
+      await within("the outcomes", Promise.all([refusal, ...results]));
+      assert.equal(await scene.isMember(), calls[1] === "join");
+    });
+  }
+
+  test("does not undo a later leave, if it is a rejoin", async (t) => {
+    const scene = await Scene.start(t, "kept");
+    await within("the join", READERS["messages()"](scene).ready);
+    await scene.endSession();
+    scene.relay.mend();
+    await within("the refusal", scene.refuseNext("joinGroup"));
+    await within("the leave", scene.client.leave(scene.group));
+    await scene.idle();
+    assert.equal(await scene.isMember(), false);
+  });
+
+  test("does not undo a later leave, if it is a join", async (t) => {
+    const scene = await Scene.start(t, "kept");
+    const refusal = scene.refuseNext("joinGroup");
+    READERS["messages()"](scene);
+    await within("the refusal", refusal);
+    await within("the leave", scene.client.leave(scene.group));
+    await scene.idle();
+    assert.equal(await scene.isMember(), false);
+  });
+
+  test("does not undo a later handle's join, if it is a leave", async (t) => {
+    const scene = await Scene.start(t, "kept");
+    const first = READERS["a handle"](scene);
+    await within("the first join", first.ready);
+    const refusal = scene.refuseNext("leaveGroup");
+    first.close();
+    await within("the refusal", refusal);
+    await within("the second join", READERS["a handle"](scene).ready);
+    await scene.idle();
+    assert.equal(await scene.isMember(), true);
+  });
+});

@@ -69,7 +69,3 @@ export function fallsShort(join: Request, { rewound = 0 }: Response): boolean {
   const isTime = /^\d+[smh]$/.test(rewind);
   return isTime || (isCount && rewound >= Number(rewind));
 }
-
-export function groupOf({ frame }: Request): string | undefined {
-  return "group" in frame ? frame.group : undefined;
-}

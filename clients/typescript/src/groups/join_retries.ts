@@ -3,11 +3,10 @@
  * try. A publish fails at once, since later ones may have passed it.
  */
 import type { Renewal } from "../link/renewal.js";
-import type { Request } from "../requests/request.js";
+import { groupOf, type Request } from "../requests/request.js";
 import type { Requests } from "../requests/requests.js";
 import type { Response } from "../wire/frames.js";
 import type { Groups } from "./groups.js";
-import { groupOf } from "./join.js";
 
 /** A refusal stands after this many checks for new rights have failed. */
 const CHECKS_MAX = 3;
@@ -81,6 +80,8 @@ export class JoinRetries {
   }
 }
 
+/** A rejoin is sent before all leaves, also those that have a lower id. */
 function undoes(leave: Request, join: Request): boolean {
-  return leave.id > join.id && groupOf(leave) === groupOf(join);
+  const isLater = join.isRejoin || leave.id > join.id;
+  return isLater && groupOf(leave) === groupOf(join);
 }

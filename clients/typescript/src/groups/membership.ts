@@ -7,7 +7,7 @@
  * of its own, its *rejoin*. That is so for a named group too.
  */
 import { ClosedError } from "../base/errors.js";
-import type { Request } from "../requests/request.js";
+import { groupOf, type Request } from "../requests/request.js";
 import { failureOf, type Requests } from "../requests/requests.js";
 import type { Journal } from "../stores/journal.js";
 import type {
@@ -19,7 +19,7 @@ import type {
 } from "../wire/frames.js";
 import { ConsumedGroup, type Consumer } from "./consumer.js";
 import type { DueGap, Gaps } from "./gaps.js";
-import { fallsShort, groupOf, joinFrame, optionsOf } from "./join.js";
+import { fallsShort, joinFrame, optionsOf } from "./join.js";
 import { PendingGap } from "./pending_gap.js";
 import {
   awaitsContinuation,

@@ -1,6 +1,8 @@
 /** The rules by which a request waits for earlier ones in the queue. */
 import {
+  areOpposite,
   groupsOf,
+  isJoinOrLeave,
   isOrderedPublish,
   type Request,
   startedStreamOf,
@@ -14,6 +16,8 @@ export class SendingOrder {
   readonly #starting = new Set<string | undefined>();
   /** The groups whose *value*, a publish with `latest`, has no outcome yet. */
   readonly #busy = new Set<string>();
+  /** The joins and leaves that were refused for now, or wait behind such a one. */
+  readonly #stalled: Request[] = [];
   #isBehindRefusal = false;
   /** True once a plain request has to wait for such a value. */
   #isBehindValue = false;
@@ -29,6 +33,8 @@ export class SendingOrder {
     if (request.isRejoin) this.#rejoinsLeft--;
     if (this.#rejoinsLeft < 0) return true;
 
+    if (isJoinOrLeave(request) && this.#waitsForOpposite(request)) return true;
+
     // A stream's parts and end wait for the ack of its start. Their responses
     // could otherwise not be told from those of an earlier stream with that id.
     if ("streamId" in frame && this.#starting.has(frame.streamId)) return true;
@@ -42,6 +48,13 @@ export class SendingOrder {
     if (this.#isBehindRefusal) return isOrdered;
 
     return this.#waitsForValue(request);
+  }
+
+  /** The retry of a refused join would undo a later leave, and vice versa. */
+  #waitsForOpposite(request: Request): boolean {
+    const waits = this.#stalled.some((other) => areOpposite(other, request));
+    if (waits || request.phase === "refused") this.#stalled.push(request);
+    return waits;
   }
 
   /**

@@ -103,6 +103,16 @@ export function isJoinOrLeave({ frame }: Request): boolean {
   return frame.type === "joinGroup" || frame.type === "leaveGroup";
 }
 
+/** True for a join and a leave of one group, in either order. */
+export function areOpposite(one: Request, other: Request): boolean {
+  if (!isJoinOrLeave(one) || !isJoinOrLeave(other)) return false;
+  return one.frame.type !== other.frame.type && groupOf(one) === groupOf(other);
+}
+
+export function groupOf({ frame }: Request): string | undefined {
+  return "group" in frame ? frame.group : undefined;
+}
+
 export function isInFlight({ phase }: Request): boolean {
   return phase === "sent";
 }

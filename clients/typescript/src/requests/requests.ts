@@ -19,6 +19,8 @@ import { validate } from "../wire/validation.js";
 import { Expiry } from "./expiry.js";
 import { SendingOrder } from "./order.js";
 import {
+  areOpposite,
+  groupOf,
   isExpired,
   isInFlight,
   isJoinOrLeave,
@@ -347,6 +349,7 @@ export class Requests {
   retry(request: Request): void {
     request.phase = "refused";
     request.wasHeldBack = true;
+    this.#repeatOpposites(request);
     this.#retryTimer ??= setTimeout(() => {
       this.#retryTimer = undefined;
       for (const one of this.#outstanding) {
@@ -694,6 +697,24 @@ export class Requests {
     this.#place(request);
     request.onAdmit?.();
     this.#sendWhenStored(request);
+    if (request.isRejoin) this.#repeatOpposites(request);
+  }
+
+  /**
+   * The last of a group's joins and leaves must be executed last. Say that a join
+   * is about to be sent, and a leave behind it has been sent already. The gateway
+   * would take that leave for a duplicate, so it is sent as a new request.
+   */
+  #repeatOpposites(request: Request): void {
+    if (!isJoinOrLeave(request)) return;
+    const later = this.#outstanding.slice(this.#outstanding.indexOf(request));
+    let opposites: Request[] = [];
+    for (const other of later.filter(isJoinOrLeave)) {
+      if (areOpposite(other, request)) opposites.push(other);
+      else if (groupOf(other) === groupOf(request)) opposites = [];
+    }
+    if (opposites.every(({ copies }) => copies === 0)) return;
+    for (const opposite of opposites) this.repeat(opposite);
   }
 
   #sendWhenStored(request: Request): void {
