@@ -96,7 +96,11 @@ export class Router {
     }
     if (frame.type === "leaveGroup" && !response.error) {
       const lastWaiting = this.#waiting.at(-1)?.frame;
-      groups.onLeft(frame.group, lastWaiting?.sequenceId ?? inbox.receivedId);
+      groups.onLeft(
+        frame.group,
+        request,
+        lastWaiting?.sequenceId ?? inbox.receivedId,
+      );
     }
     groups.onOutcome(request, response);
     streams.onOutcome(request, response);

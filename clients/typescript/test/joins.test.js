@@ -394,3 +394,93 @@ describe("a request that was refused for now", CONCURRENT, () => {
     assert.equal(await scene.isMember(), true);
   });
 });
+
+describe("join() after a handle's close", CONCURRENT, () => {
+  /** Closes a handle on a slow link, and returns the requests that are under way: its leave. */
+  async function closeHandle(scene) {
+    const handle = scene.client.group(scene.group);
+    await within("the handle's join", handle.ready);
+    const held = scene.holdRequests();
+    handle.close();
+    await until("the leave", () => held.length === 1);
+    return held;
+  }
+
+  /** Calls `join`. Sends 1 before the gateway gets the handle's leave, and 2 before it gets the join. */
+  async function joinBehindLeave(scene, held) {
+    const count = held.length;
+    const { ready } = READERS["messages()"](scene);
+    await until("the join", () => held.length > count);
+    await scene.send(1);
+    held[0]();
+    await until("the leave", async () => !(await scene.isMember()));
+    await scene.send(2);
+    held.at(-1)();
+    await until("the join", () => scene.isMember());
+    return { ready };
+  }
+
+  for (const [kind, prefix] of Object.entries(KINDS)) {
+    test(`gets no message of the handle, in a group ${kind}`, async (t) => {
+      const scene = await Scene.start(t, prefix);
+      await joinBehindLeave(scene, await closeHandle(scene));
+      assert.deepEqual(await scene.logUpTo(3), [3]);
+    });
+
+    test(`gets none that has waited for another group's join, in a group ${kind}`, async (t) => {
+      const scene = await Scene.start(t, prefix);
+      const other = `kept.other.${scene.group}`;
+      await within("the other join", scene.client.group(other).ready);
+      const held = await closeHandle(scene);
+      scene.client.group(other);
+      await until("the other join", () => held.length === 2);
+      await hub.publish(other, { json: 0 });
+      const { ready } = await joinBehindLeave(scene, held);
+      await within("the join", ready);
+      held[1]();
+      assert.deepEqual(await scene.logUpTo(3), [3]);
+    });
+
+    test(`gets none if the acks are lost with the socket, in a group ${kind}`, async (t) => {
+      const scene = await Scene.start(t, prefix);
+      const held = await closeHandle(scene);
+      const lostAcks = scene.loseFrames();
+      const { ready } = await joinBehindLeave(scene, held);
+      await lostAcks(2);
+      await scene.send(3);
+      scene.reconnect();
+      await within("the join", ready);
+      // Without history, nothing tells that 1 precedes the join and that 3 follows it.
+      const first = prefix === "kept" ? 3 : "gap";
+      assert.deepEqual(await scene.logUpTo(4), [first, 4]);
+    });
+
+    test(`gets none if the previous page has left, in a group ${kind}`, async (t) => {
+      const scene = await Scene.start(t, prefix);
+      const [passLeave] = await closeHandle(scene);
+      const lostAcks = scene.loseFrames();
+      await scene.send(1);
+      passLeave();
+      await lostAcks(1);
+      await scene.send(2);
+      await scene.client.suspend();
+      scene.relay.mend();
+      await scene.connect();
+      await within("the join", READERS["messages()"](scene).ready);
+      assert.deepEqual(await scene.logUpTo(3), [3]);
+    });
+
+    test(`gets what follows it without a leave, also if its ack is lost, in a group ${kind}`, async (t) => {
+      const scene = await Scene.start(t, prefix);
+      const handle = scene.client.group(scene.group);
+      await within("the handle's join", handle.ready);
+      const lostAcks = scene.loseFrames();
+      handle.close();
+      READERS["messages()"](scene);
+      await lostAcks(1);
+      await scene.send(1);
+      scene.reconnect();
+      assert.deepEqual(await scene.logUpTo(2), [1, 2]);
+    });
+  }
+});

@@ -56,10 +56,10 @@ export class Groups {
    */
   #start: Position | undefined;
   /**
-   * For each group that was left, the last sequence id before the leave's ack.
+   * For each group that was left, the leave and the last sequence id before its ack.
    * Such a message can be routed later, if it waits for the ack of a join.
    */
-  readonly #leftAfter = new Map<string, number>();
+  readonly #leftAfter = new Map<string, { leave: Request; id: number }>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
   /**
    * What handles do once the store has been read, which tells whether the
@@ -235,13 +235,14 @@ export class Groups {
     const { group, sequenceId } = frame;
     const { messages } = this.#context;
     if (group === undefined) return messages.onMessage(frame, bytes);
-    const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
+    const left = this.#leftAfter.get(group);
+    const leave = left && sequenceId <= left.id ? left.leave : undefined;
     const position = this.positionOf(frame);
     // Without history, a group that nobody has joined needs no reader.
-    if (!position && !this.#memberships.has(group)) {
+    if (!position && !leave && !this.#memberships.has(group)) {
       return messages.onMessage(frame, bytes);
     }
-    this.#membership(group).deliver({ frame, bytes, position, precedesLeave });
+    this.#membership(group).deliver({ frame, bytes, position, leave });
   }
 
   onOutcome(request: Request, response: Response): void {
@@ -258,12 +259,12 @@ export class Groups {
   }
 
   /** The ack of a leave has arrived behind the message `receivedId`. */
-  onLeft(name: string, receivedId: number): void {
+  onLeft(name: string, leave: Request, receivedId: number): void {
     const storedId = this.#context.storedId();
-    for (const [other, id] of this.#leftAfter) {
+    for (const [other, { id }] of this.#leftAfter) {
       if (id <= storedId) this.#leftAfter.delete(other);
     }
-    this.#leftAfter.set(name, receivedId);
+    this.#leftAfter.set(name, { leave, id: receivedId });
   }
 
   /** See `Membership.needsNoRight`. */

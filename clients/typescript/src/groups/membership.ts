@@ -241,11 +241,12 @@ export class Membership {
 
   /** Offers a message to every reader. */
   deliver(arrival: Arrival): void {
-    const isForHandles =
-      this.#joinedFor === "handles" && !this.#readers.isJoiningMessages;
+    if (this.#isForClosedHandles(arrival)) {
+      return this.#dropForClosedHandles(arrival);
+    }
     const state = this.#readers.messages?.state ?? "outside";
     // The server has added the session, or the ack of a `join` has yet to come.
-    if ((state === "outside" || state === "barred") && !isForHandles) {
+    if ((state === "outside" || state === "barred") && !this.hasHandles) {
       const reader = this.#openMessages();
       reader.state = "reading";
       if (state === "barred") this.#gap.note(reader);
@@ -266,6 +267,33 @@ export class Membership {
     if (hasGap && readers.length > 0) this.#tellGap(readers);
     for (const reader of readers) reader.give(arrival);
     if (this.#readers.messages) this.#storePlace();
+  }
+
+  /**
+   * True if a message was on its way to handles that are closed. With it,
+   * `messages()` would miss what was sent between their leave and its own join.
+   */
+  #isForClosedHandles({ leave, position }: Arrival): boolean {
+    if (this.hasHandles || this.#isNamed) return false;
+    if (leave?.scope) {
+      // The join's ack has told where the kept messages of `messages()` begin.
+      const isPlaced = position && this.#joinedFor === "messages";
+      return leave.copies === 1 || !isPlaced;
+    }
+    if (this.#joinedFor !== "handles" || this.#readers.messages) return false;
+    return this.#isLeaving || !this.#readers.isRepeatingJoin;
+  }
+
+  /**
+   * After a resume, the messages that follow a join come before the acks too. So
+   * the dropped one may have been for `messages()`.
+   */
+  #dropForClosedHandles({ leave }: Arrival): void {
+    const isJoined = this.#joinedFor === "messages";
+    const isLate = isJoined && leave !== undefined && leave.copies > 1;
+    if (isLate || this.#readers.isRepeatingJoin) this.#gap.note();
+    this.#store();
+    if (isLate) this.reportGap();
   }
 
   // The gateway's responses
@@ -324,6 +352,10 @@ export class Membership {
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.#openMessages();
+    // The session's earlier messages were meant for handles.
+    if (this.#joinedFor === "handles" && !this.#isNamed && !reader.place) {
+      reader.startAtJoin(response, optionsOf(request).rewind);
+    }
     if (!this.#consumed.isBarred) this.#onAccepted(request, response, reader);
     this.#joinedFor = "messages";
     this.#consumed.noteGapIfStoreLost();
@@ -477,6 +509,8 @@ export class Membership {
     if (this.#consumed.keepsPlace) {
       return this.#consumed.onOutside(refusal, this.#joinedFor === "messages");
     }
+    // If closed handles have left the group, their last messages may still follow.
+    const { hasHandles } = this;
     for (const reader of this.#readers.all) {
       if (this.#readers.isNew(reader)) {
         reader.onEarlyInterruption();
@@ -488,7 +522,7 @@ export class Membership {
         this.#end(reader, failureOf(refusal));
       }
     }
-    this.#releaseHandles();
+    if (hasHandles) this.#releaseHandles();
     if (!this.#isJoining) this.#metadata = undefined;
     this.#store();
   }

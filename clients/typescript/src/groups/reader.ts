@@ -1,5 +1,6 @@
 /** One reader of a group: which of the session's messages are new to it. */
 import { randomId } from "../base/host.js";
+import type { Request } from "../requests/request.js";
 import type { MessageFrame, Response } from "../wire/frames.js";
 import {
   isBeyond,
@@ -73,8 +74,8 @@ export interface Arrival {
   readonly bytes: number;
   /** Absent if history does not keep the message. */
   readonly position?: Position;
-  /** True if it has arrived before the ack of a leave, but is routed after it. */
-  readonly precedesLeave: boolean;
+  /** Set if it has arrived before the ack of this leave, but is routed after it. */
+  readonly leave?: Request;
 }
 
 /** The place is stored apart, when its message is processed. */
@@ -135,11 +136,11 @@ export class Reader {
    * then. `rewind` is the one that the message is part of.
    */
   accept(arrival: Arrival, rewind?: Rewind): boolean {
-    const { frame, position, precedesLeave } = arrival;
+    const { frame, position, leave } = arrival;
     if (this.state === "closed" || this.awaitsRewind) return false;
     if (frame.sequenceId <= this.skipThrough) return false;
     // A handle would miss what followed the leave, and count no gap.
-    if (!position) return !precedesLeave || !this.isHandle;
+    if (!position) return !leave || !this.isHandle;
 
     if (this.state === "joining") return false;
     if (rewind && rewind.readerId !== this.id) return false;

@@ -1,5 +1,5 @@
 /** The readers of one group, and their joins that have no answer yet. */
-import type { Request } from "../requests/request.js";
+import { type Request, wasSentBefore } from "../requests/request.js";
 import type { MessageFrame } from "../wire/frames.js";
 import { leavesGap } from "./join.js";
 import { type Listener, Reader, type ReaderKind } from "./reader.js";
@@ -33,6 +33,11 @@ export class Readers {
     return this.joinsOf(undefined).length > 0;
   }
 
+  /** True if a `join()` may have taken effect, and its ack may have been lost. */
+  get isRepeatingJoin(): boolean {
+    return this.joinsOf(undefined).some(wasSentBefore);
+  }
+
   get isRejoining(): boolean {
     return [...this.joins.keys()].some(({ isRejoin }) => isRejoin);
   }
@@ -45,10 +50,8 @@ export class Readers {
   get #isBeforeContinuations(): boolean {
     if (this.#all.some(({ state }) => state !== "continuing")) return false;
     // Only if a join is sent again can its rewind precede its ack.
-    return [...this.joins.keys()].every(
-      ({ isRejoin, copies, phase }) =>
-        isRejoin && copies === (phase === "sent" ? 1 : 0),
-    );
+    const joins = [...this.joins.keys()];
+    return joins.every((join) => join.isRejoin && !wasSentBefore(join));
   }
 
   has(kind: ReaderKind): boolean {

@@ -117,6 +117,11 @@ export function isInFlight({ phase }: Request): boolean {
   return phase === "sent";
 }
 
+/** True if a copy may have taken effect, other than the one in flight. */
+export function wasSentBefore(request: Request): boolean {
+  return request.copies > (isInFlight(request) ? 1 : 0);
+}
+
 /** Whether a request waits behind a refused publish. */
 export function isOrderedPublish({ frame, isUrgent }: Request): boolean {
   if (isUrgent) return false;

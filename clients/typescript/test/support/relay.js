@@ -7,7 +7,7 @@ import WebSocket, { WebSocketServer } from "ws";
 const passes = (message) => message;
 
 export class Relay {
-  /** These two get each message, as a frame if it is JSON, and return what to pass on, if anything. */
+  /** These two get each message, as a frame if it is JSON, and return what to pass on, if anything. With their second argument, they can pass it on later. */
   up = passes;
   down = passes;
   /** While set, each handshake gets this HTTP status, or with `"reset"` no answer. */
@@ -81,8 +81,8 @@ export class Relay {
         client
           .on("error", () => {})
           .on("close", () => this.#links.delete(link));
-        forward(client, upstream, (message) => this.up(message));
-        forward(upstream, client, (message) => this.down(message));
+        forward(client, upstream, (...args) => this.up(...args));
+        forward(upstream, client, (...args) => this.down(...args));
       });
     });
   }
@@ -94,10 +94,11 @@ function refuse(socket, status) {
 }
 
 function forward(from, to, filter) {
+  const pass = (message) =>
+    to.send(Buffer.isBuffer(message) ? message : JSON.stringify(message));
   from.on("message", (data, isBinary) => {
-    const passed = filter(isBinary ? data : JSON.parse(data));
-    if (passed)
-      to.send(Buffer.isBuffer(passed) ? passed : JSON.stringify(passed));
+    const passed = filter(isBinary ? data : JSON.parse(data), pass);
+    if (passed) pass(passed);
   });
   from.on("close", (code, reason) => {
     if (to.readyState !== WebSocket.OPEN) return;
