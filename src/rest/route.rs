@@ -99,9 +99,9 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    /// Fails with 400 if `query` has a parameter that the operation refuses, or one of the operation's own with
-    /// brackets. PHP writes a list as `excluded[0]=ID`, and axios as `excluded[]=ID`. If that were ignored, the
-    /// excluded connection would get the message.
+    /// Fails with 400 if `query` has a parameter that the operation refuses, or if it adds brackets to the name
+    /// of a known parameter. PHP writes a list as `excluded[0]=ID`, and axios as `excluded[]=ID`. If the gateway
+    /// ignored such a parameter, the excluded connection would get the message.
     pub(super) fn check_parameters(&self, query: &Query) -> Result<(), RestError> {
         for name in query.names() {
             if let Some((stem, _)) = name.split_once('[')

@@ -1,4 +1,4 @@
-"""Recognizes this machine, which a proxy would take for its own."""
+"""Recognizes loopback hosts. Through a proxy, they would mean the proxy's machine."""
 
 import ipaddress
 

@@ -84,11 +84,12 @@ impl Builder {
     /// application has processed. This is for an application that saves each `Message::watermark` in its own
     /// database, together with the message's effect. Pass `None` if it has saved none yet.
     ///
+    /// If you call this method, even with `None`, `connect` fails unless [`Acknowledge::Processed`] is set. The client
+    /// also refuses a rewind, in a join or in its URL, because a rewind could repeat processed messages.
+    ///
     /// A watermark from another store means that the messages after it were lost with that store's session. The
     /// client then reports [`Event::SessionLost`] once, and a gap in each group. A watermark from an earlier session of
-    /// this store is ignored. After a call of this method, `connect` fails unless [`Acknowledge::Processed`] is set.
-    ///
-    /// The client then also refuses a rewind, in a join or in its URL, because that could repeat processed messages.
+    /// this store is ignored.
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         self.watermark = watermark.into();
         self.settings.uses_watermark = true;

@@ -148,7 +148,7 @@ pub(crate) struct Reading {
     pub has_reader: AtomicBool,
     /// True if the next read must report that messages are gone.
     pub has_dropped: AtomicBool,
-    /// True from the loss of a session until that is logged, which waits for `has_reader`.
+    /// True if a session was lost, and the warning has not been logged yet. The warning waits for `has_reader`.
     pub has_unreported_loss: AtomicBool,
 }
 

@@ -139,8 +139,8 @@ impl EventLog {
     }
 }
 
-/// Logs a session that was lost before the program's first read, once that read has begun. A program that only
-/// publishes, such as a cron job, has missed nothing.
+/// Logs the delayed warning of a lost session, if the program has begun to read. The warning waits for the first read
+/// because a program that only publishes, such as a cron job, has missed nothing.
 pub(crate) fn warn_of_earlier_loss(reading: &Reading) {
     if reading.has_reader.load(Ordering::SeqCst)
         && reading.has_unreported_loss.swap(false, Ordering::SeqCst)

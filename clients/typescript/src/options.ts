@@ -58,10 +58,12 @@ export interface ClientOptions {
   /**
    * Returns the last `message.watermark` that the application has committed to
    * its own database, if any. `start` calls it once, and the messages up to
-   * that one are not given out again. If it is of another store, the client
-   * ends its stored session and forgets its groups. Each group then
-   * reports a gap when it is first read, also by a later client. It needs
+   * that one are not given out again. This option needs
    * `acknowledge: "processed"`.
+   *
+   * If the watermark comes from another store, the client ends its stored session
+   * and forgets its groups. Each group then reports a gap when it is first read,
+   * even in a later run.
    */
   watermark?(): string | null | undefined | Promise<string | null | undefined>;
   /**

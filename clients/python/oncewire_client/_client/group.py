@@ -76,8 +76,8 @@ class Group:
     has_had_history: bool = False
     """True once the inbox has had a message that a rewind could bring again."""
     unanswered_joins: int = 0
-    """The joins without the reader's `rewind` that were sent, and have had no ack. Each
-    may have put the session into the group.
+    """The number of joins that were sent and have had no ack, except those with the
+    reader's `rewind`. Each may have put the session into the group.
     """
 
     def __post_init__(self) -> None:

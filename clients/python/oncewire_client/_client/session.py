@@ -66,7 +66,7 @@ class Session:
         self._warned_of_gap_at = -math.inf
         self._has_reader = False
         self._unreported_loss: str | None = None
-        """The id of a lost session, until the program has a reader."""
+        """The id of a lost session whose warning waits for the first reader."""
         self.progressed_at = -math.inf
         """The last time that the queue came closer to being sent, by `time.monotonic`."""
         self.load()
@@ -144,7 +144,9 @@ class Session:
         self._warn_of_loss()
 
     def _warn_of_loss(self) -> None:
-        """A program that only publishes, such as a cron job, has missed nothing."""
+        """Warns only once there is a reader. A program that only publishes, such as a
+        cron job, has missed nothing.
+        """
         if self._has_reader and self._unreported_loss:
             log_later(logging.WARNING, SESSION_LOST, self._unreported_loss)
             self._unreported_loss = None

@@ -22,9 +22,9 @@ class AsyncHub(Operations):
 
     The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT
     unless it is given. A call is retried for `retry_seconds`, which is 10 by default
-    and may be `math.inf`. It takes effect at most once, and raises Refused, Unavailable
-    or OutcomeUnknown. An open stream is retried for at least 60 seconds, and a worker
-    for ever.
+    and may be `math.inf`. A call takes effect at most once. If it fails, it raises
+    Refused, Unavailable or OutcomeUnknown. An open stream retries for at least 60
+    seconds, and a worker retries for ever.
     """
 
     def __init__(

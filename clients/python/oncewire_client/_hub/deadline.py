@@ -2,8 +2,8 @@
 
 A timeout of httpx applies to each read, so a peer that sends one byte a second never
 reaches it. httpx has no limit for a whole response, and a blocking read can't be
-cancelled. So we shorten the timeout of each read. The `trace` extension of httpx shows
-us each new socket for that.
+cancelled. So we shorten the timeout of each read. The `trace` extension of httpx hands
+us each new socket, and we replace that socket's `read`.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ SOCKET_EVENTS = (".connect_tcp.complete", ".start_tls.complete")
 
 
 class Deadline:
-    """Each 10 kB that arrive add a second, so that a slow link still works."""
+    """When a response is late. Each 10 kB received adds a second, for slow links."""
 
     def __init__(self, seconds: float) -> None:
         self._end = time.monotonic() + seconds

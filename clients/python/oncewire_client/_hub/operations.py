@@ -140,8 +140,9 @@ class Operations:
         Raises PayloadMismatch if the id had other content. Metadata travels in headers
         here, so an uppercase key or a comma in a value is a ValueError.
 
-        `excluded` has the connection ids of members that must not get the message. It
-        then reaches only the other members that exist now, and history does not keep it.
+        `excluded` has the connection ids of members that must not get the message. With
+        `excluded`, the message reaches only the group's other current members, and
+        history does not keep it.
         """
         path = f"groups/{segment(group)}/:send"
         return await self._send(path, data, message_id, metadata, ttl_seconds, excluded)
@@ -158,9 +159,10 @@ class Operations:
         """Sends a message to all sessions of a user, such as each browser tab. The
         other arguments and the result are those of `publish`.
 
-        It reaches only sessions that exist now, and succeeds if there are none. History
-        does not keep the message. For messages that must wait for an absent user,
-        publish to a group for each user.
+        The message reaches only sessions that exist now, and history does not keep it.
+        The call succeeds even if the user has no session. If messages must wait for a
+        user who is offline, give each user a group with history, and publish to that
+        group.
         """
         path = f"{_user_path(user)}/:send"
         return await self._send(path, data, message_id, metadata, ttl_seconds)
@@ -175,7 +177,7 @@ class Operations:
         ttl_seconds: int | None = None,
     ) -> bool:
         """Like `send_to_user`, but for one session. If that session has ended, nobody
-        gets the message. History does not keep it.
+        gets the message. History does not keep the message.
         """
         path = f"connections/{segment(connection_id)}/:send"
         return await self._send(path, data, message_id, metadata, ttl_seconds)
@@ -197,18 +199,19 @@ class Operations:
 
     async def add_user_to_group(self, user: str, group: str) -> None:
         """Adds the user's current sessions to a group. Raises NotFound if the user has
-        none.
+        no session.
 
         A membership ends with its session, so a later session is not a member. To add
-        each new session, give `groups` to `client_url`.
+        each new session, pass `groups` to `client_url`.
         """
         await self._rest.send("PUT", f"{_user_path(user)}/groups/{segment(group)}")
 
     async def remove_user_from_group(self, user: str, group: str) -> None:
         """Removes the user's current sessions from a group.
 
-        This does not stop a client that has the role to join, or whose URL has the
-        group. To keep a user out, leave both out of new URLs, and call `revoke_tokens`.
+        A client can still come back if it has the role to join, or if its URL lists the
+        group. To keep a user out, omit that role and that group from their new URLs,
+        and call `revoke_tokens`.
         """
         await self._rest.send("DELETE", f"{_user_path(user)}/groups/{segment(group)}")
 
@@ -218,15 +221,15 @@ class Operations:
         """Ends the user's current sessions, except those whose connection ids are
         `excluded`.
 
-        A closed client may reconnect. To keep a user out, refuse them new URLs, and call
-        `revoke_tokens`.
+        The clients may reconnect. To keep a user out, stop giving them client URLs, and
+        call `revoke_tokens`.
         """
         path = f"{_user_path(user)}/:closeConnections"
         await self._rest.send("POST", path, query=_excluding(excluded))
 
     async def close_connection(self, connection_id: str) -> None:
-        """Ends one session, if it exists. The client may reconnect, as after
-        `close_user_connections`.
+        """Ends one session, if it exists. The client may reconnect. To keep its user
+        out, stop giving them client URLs, and call `revoke_tokens`.
         """
         await self._rest.send("DELETE", f"connections/{segment(connection_id)}")
 

@@ -24,8 +24,8 @@ from .transport import Transport
 
 # The default leaves a web request time to fail: gunicorn kills a worker after 30 s.
 RETRY_SECONDS = 10
-# An attempt of a call may take half of the time that is left, within these limits. So a
-# connection that has died in silence leaves time for another.
+# An attempt of a call may take half of the time that is left, within these limits. So
+# if a connection dies silently, there is time for another attempt.
 RESPONSE_SECONDS_MIN = 5.0
 RESPONSE_SECONDS_MAX = 30.0
 CONNECT_SECONDS_MAX = 5.0
@@ -119,8 +119,9 @@ class Rest:
         another process may have sent it before. A `body` is JSON unless it is bytes.
         `on_outage` is called if a connection is closed or refused, or gets a 5xx or
         somebody else's 404 or success.
-        Without `retry_seconds`, this is an application's call: the hub's time applies,
-        and limits each attempt in place of `response_seconds`.
+
+        The application's own calls pass no `retry_seconds`, and use the hub's. The time
+        that remains then limits each attempt, and `response_seconds` is ignored.
         """
         url = self._url(path, query)
         content = body if body is None or isinstance(body, bytes) else to_json(body)

@@ -138,8 +138,8 @@ export class Hub {
    * Metadata travels in headers here, so an uppercase key or a comma in a value
    * needs a transaction.
    *
-   * With `excluded`, the message reaches only the other members that exist now.
-   * History does not keep it, and it can't be `{ protobuf }`.
+   * With `excluded`, the message reaches only the group's other current members.
+   * History does not keep such a message, and its data can't be `{ protobuf }`.
    */
   async publish(
     group: string,
@@ -153,11 +153,13 @@ export class Hub {
 
   /**
    * Sends a message to all sessions of a user, such as each browser tab. The
-   * options and the result are those of `publish`. It refuses `{ protobuf }`.
+   * options and the result are those of `publish`, but without `excluded`. The
+   * data can't be `{ protobuf }`.
    *
-   * It reaches only sessions that exist now, and succeeds if there are none.
-   * History does not keep the message. For messages that must wait for an absent
-   * user, publish to a group for each user.
+   * The message reaches only sessions that exist now, and history does not keep
+   * it. The call succeeds even if the user has no session. If messages must wait
+   * for a user who is offline, give each user a group with history, and publish
+   * to that group.
    */
   async sendToUser(
     user: string,
@@ -171,7 +173,7 @@ export class Hub {
 
   /**
    * Like `sendToUser`, but for the session with this connection id. If that
-   * session has ended, nobody gets the message. History does not keep it.
+   * session has ended, nobody gets the message. History does not keep the message.
    */
   async sendToConnection(
     id: string,
@@ -197,11 +199,11 @@ export class Hub {
   }
 
   /**
-   * Adds the user's current sessions to a group. The code is `NotFound` if the
-   * user has none.
+   * Adds the user's current sessions to a group. Rejects with the code `NotFound`
+   * if the user has no session.
    *
    * A membership ends with its session, so a later session is not a member. To
-   * add each new session, give `groups` to `clientUrl`.
+   * add each new session, pass `groups` to `clientUrl`.
    */
   async addUserToGroup(
     user: string,
@@ -213,9 +215,11 @@ export class Hub {
   }
 
   /**
-   * Removes the user's current sessions from a group. This does not stop a
-   * client that has the role to join, or whose URL has the group. To keep a user
-   * out, leave both out of new URLs, and call `revokeTokens`.
+   * Removes the user's current sessions from a group.
+   *
+   * A client can still come back if it has the role to join, or if its URL lists
+   * the group. To keep a user out, omit that role and that group from their new
+   * URLs, and call `revokeTokens`.
    */
   async removeUserFromGroup(
     user: string,
@@ -227,9 +231,10 @@ export class Hub {
   }
 
   /**
-   * Ends the user's current sessions, except the `excluded` ones. A closed client
-   * may reconnect. To keep a user out, refuse them new URLs, and call
-   * `revokeTokens`.
+   * Ends the user's current sessions, except the `excluded` ones.
+   *
+   * The clients may reconnect. To keep a user out, stop giving them client URLs,
+   * and call `revokeTokens`.
    */
   async closeUserConnections(
     user: string,
@@ -244,7 +249,8 @@ export class Hub {
 
   /**
    * Ends the session with this connection id, if it exists. The client may
-   * reconnect, as after `closeUserConnections`.
+   * reconnect. To keep its user out, stop giving them client URLs, and call
+   * `revokeTokens`.
    */
   async closeConnection(
     id: string,

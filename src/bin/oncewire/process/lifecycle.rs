@@ -20,9 +20,10 @@ use super::signals::{ReloadSignal, StopSignals};
 use crate::failure::{Failure, usage_failure};
 use crate::progress::PolledBar;
 
-/// The time without work after which a thread of Tokio's blocking pool exits. On a busy machine, Tokio starts a new thread
-/// whenever a finished one is slow to report back, and then uses all in turn. Each keeps about 2 MiB in the allocator. With
-/// the default of 10 s, a start with 200 hubs had up to 60 such threads.
+/// The time without work after which a thread of Tokio's blocking pool exits. On a busy machine, Tokio starts a
+/// new thread whenever a finished thread is slow to become idle. Tokio then uses all threads in turn, and each thread
+/// keeps about 2 MiB in the allocator. With Tokio's default of 10 s, a gateway that started 200 hubs had up to 60 such
+/// threads.
 const BLOCKING_THREAD_IDLE_TIME: Duration = Duration::from_millis(20);
 
 /// Extra time requested from systemd at shutdown, beyond the drain (the period over which sockets are

@@ -191,8 +191,8 @@ fn check_data_directory(config: &Config) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates `DATA_DIRECTORY` with a `.gitignore`. That keeps the messages and the secret out of commits. Tailwind obeys
-/// the file too, and would otherwise make Vite reload the page after each write.
+/// Creates `DATA_DIRECTORY` with a `.gitignore`. That file keeps the messages and the secret for reconnection tokens
+/// out of commits. Tailwind obeys the file too, and would otherwise make Vite reload the page after each write.
 fn create_ignored_directory() -> std::io::Result<()> {
     DirBuilder::new()
         .recursive(true)
