@@ -87,6 +87,10 @@ describe("the route", { concurrency: true }, () => {
     JSON: () => Response.json({ detail: "<none>" }, { status: 403 }),
     XML: () => respond(403, "<Error/>", "application/xml"),
     "no body": () => new Response(null, { status: 403 }),
+    "an empty body that Flask labels as HTML"() {
+      const headers = { "content-type": "text/html", "content-length": "0" };
+      return new Response("", { status: 403, headers });
+    },
     async "a body that was read"() {
       const response = new Response("no", { status: 403 });
       await response.text();
