@@ -258,7 +258,10 @@ fn dev_leaves_the_data_folder_of_a_project_alone_and_has_git_ignore_its_own() {
     std::fs::write(root.join("data/prices.csv"), "").unwrap();
     let dev = Dev::start_in(project, &[]);
     assert_exits(run(&dev, "send lobby hello"), 0, "");
-    let _project = dev.stop();
+    dev.running.signal("TERM");
+    let (code, log) = dev.running.end();
+    assert_eq!(code, Some(0), "{log}");
+    assert!(!log.contains("unknown file"), "{log}");
 
     assert_eq!(names_in(&root.join("data")), ["prices.csv"]);
     let ignored = std::fs::read_to_string(root.join(".oncewire/.gitignore")).unwrap();

@@ -466,6 +466,8 @@ impl DataDirectory {
                 BACKUP_MARKER_FILE,
                 RESTORING_FILE,
                 CONTROL_SOCKET,
+                // `oncewire dev` puts one into its own directory.
+                ".gitignore",
             ];
             let final_name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(&name);
             if !store_files.contains(&final_name)
