@@ -102,7 +102,8 @@ class Operations:
         self, user: str, issued_before: datetime | None = None
     ) -> None:
         """Refuses the user's tokens from before `issued_before`, and closes their
-        sockets. Call it after you have committed a change that takes rights away.
+        sockets. Call it after you have committed a change that takes rights away. It
+        does not undo an `add_user_to_group`: call `remove_user_from_group` for that.
 
         By default it covers every token that was signed before the call, and none that
         is signed after it, by this machine's clock. Raises Refused if the time is more

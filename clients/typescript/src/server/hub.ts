@@ -105,7 +105,9 @@ export class Hub {
   /**
    * Refuses the user's older tokens, and closes the sockets that have them. Call
    * it after you have committed a change that takes rights away. Once it has
-   * resolved, the user sends and receives only what a newer token allows.
+   * resolved, the user sends and receives only what a newer token allows. The
+   * exception is what your server has granted: undo an `addUserToGroup` with
+   * `removeUserFromGroup`.
    */
   async revokeTokens(
     user: string,
