@@ -484,3 +484,63 @@ describe("join() after a handle's close", CONCURRENT, () => {
     });
   }
 });
+
+describe("a refusal for now that is lost with the socket", CONCURRENT, () => {
+  for (const calls of [
+    ["join", "leave"],
+    ["leave", "join"],
+  ]) {
+    for (const sockets of [1, 2]) {
+      test(`does not undo a later ${calls[1]}, if ${sockets} sockets lose the acks`, async (t) => {
+        const scene = await Scene.start(t, "kept");
+        const lostAcks = scene.loseFrames();
+        // To the gateway, a refused request is one that it never got.
+        const held = scene.holdRequests();
+        const results = calls.map((call) => scene.client[call](scene.group));
+        await until("the requests", () => held.length === 2);
+        held[1]();
+        await lostAcks(1);
+        scene.reconnect();
+        if (sockets === 2) {
+          await scene.loseFrames()(2);
+          scene.reconnect();
+        }
+        await within("the outcomes", Promise.all(results));
+        assert.equal(await scene.isMember(), calls[1] === "join");
+      });
+    }
+  }
+});
+
+describe("a join that a renewal undoes before its ack", CONCURRENT, () => {
+  for (const [who, join] of Object.entries(READERS)) {
+    for (const [kind, prefix] of Object.entries(KINDS)) {
+      for (const back of ["role", "group"]) {
+        test(`is a gap for ${who}, in a group ${kind}, if the next token has the ${back}`, async (t) => {
+          const scene = await Scene.start(t, prefix, (user) => ({ user }));
+          const { relay, group } = scene;
+          const lostAcks = scene.loseFrames();
+          const { ready } = join(scene);
+          await lostAcks(1);
+
+          // The client never hears of the renewal that takes the group away.
+          let isRenewed = false;
+          relay.down = (frame) => {
+            isRenewed ||= frame.event === "renewed";
+          };
+          scene.claims.roles = [];
+          await hub.revokeTokens(group);
+          await until("the renewal", () => isRenewed);
+          await scene.send("missed");
+          scene.claims.roles = ROLES;
+          if (back === "group") scene.claims.groups = [group];
+          relay.down = (frame) => frame.event !== "disconnected" && frame;
+          relay.cut(4001);
+
+          await within("the join", ready);
+          assert.deepEqual(await scene.logUpTo("next"), ["gap", "next"]);
+        });
+      }
+    }
+  }
+});

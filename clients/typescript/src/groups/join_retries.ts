@@ -1,9 +1,10 @@
 /**
  * Looks for new rights when a request is forbidden. A join then gets a second
- * try. A publish fails at once, since later ones may have passed it.
+ * try. A publish fails at once, since later ones may have passed it. Also repeats
+ * a join or a leave that was undone before its ack.
  */
 import type { Renewal } from "../link/renewal.js";
-import { groupOf, type Request } from "../requests/request.js";
+import { areOpposite, type Request } from "../requests/request.js";
 import type { Requests } from "../requests/requests.js";
 import type { Response } from "../wire/frames.js";
 import type { Groups } from "./groups.js";
@@ -30,21 +31,30 @@ export class JoinRetries {
     const { frame } = request;
     if (frame.type === "leaveGroup") {
       for (const [join, refusal] of this.#held) {
-        if (undoes(request, join)) this.#requests.finish(join, refusal);
+        const isUndone = this.#oppositesAfter(join).includes(request);
+        if (isUndone) this.#requests.finish(join, refusal);
       }
     }
     const isForbidden = response.error?.name === "Forbidden";
     const isPublish =
       frame.type === "sendToGroup" || frame.type === "transaction";
     if (isForbidden && isPublish) void this.#renewal.check(request.id);
-    if (frame.type !== "joinGroup" || this.#isUndone(request)) return false;
+    if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return false;
 
-    // The join took effect on an earlier socket, and a renewal has undone it.
-    if (response.duplicate && this.#renewal.wasOutside(frame.group)) {
+    const isJoin = frame.type === "joinGroup";
+    if (!response.error && !response.duplicate) {
+      this.#renewal.setMember(frame.group, isJoin);
+    }
+    if (this.#isOutdated(request)) return false;
+    // It took effect on an earlier socket. A renewal has undone it since, or the
+    // retry of an earlier request whose refusal was lost with that socket.
+    if (response.duplicate && this.#renewal.isMember(frame.group) === !isJoin) {
+      request.wasUndone = true;
       this.#requests.repeat(request);
       return true;
     }
     const mayGetRight =
+      isJoin &&
       isForbidden &&
       this.#renewal.rights !== undefined &&
       // A new session has a new token.
@@ -66,22 +76,21 @@ export class JoinRetries {
       isChecked = await this.#renewal.check();
     }
     this.#held.delete(join);
-    if (this.#renewal.rights === rights || this.#isUndone(join)) {
+    if (this.#renewal.rights === rights || this.#isOutdated(join)) {
       this.#requests.finish(join, refusal);
     } else {
       this.#requests.repeat(join);
     }
   }
 
-  /** A second try must not overtake a later leave. */
-  #isUndone(join: Request): boolean {
-    const leaves = this.#requests.filter(({ type }) => type === "leaveGroup");
-    return leaves.some((leave) => undoes(leave, join));
+  /** A join's second try must not overtake a later leave, and vice versa. */
+  #isOutdated(request: Request): boolean {
+    return this.#oppositesAfter(request).length > 0;
   }
-}
 
-/** A rejoin is sent before all leaves, also those that have a lower id. */
-function undoes(leave: Request, join: Request): boolean {
-  const isLater = join.isRejoin || leave.id > join.id;
-  return isLater && groupOf(leave) === groupOf(join);
+  #oppositesAfter(request: Request): Request[] {
+    const { outstanding } = this.#requests;
+    const later = outstanding.slice(outstanding.indexOf(request));
+    return later.filter((other) => areOpposite(other, request));
+  }
 }

@@ -416,6 +416,7 @@ export class Membership {
   #onAccepted(join: Request, ack: Response, reader: Reader): void {
     const { rewind } = optionsOf(join);
     this.#noteRewind(ack, reader, !join.isRejoin);
+    if (join.wasUndone) this.#gap.note(reader);
     if (reader.state === "continuing") {
       if (ack.rewound) this.#onRewindDropped(ack, reader);
     } else if (reader.state !== "reading" || ack.position === undefined) {
@@ -487,7 +488,8 @@ export class Membership {
    */
   onInterrupted(): void {
     if (this.#consumed.keepsPlace) return this.#consumed.bar();
-    if (!this.isContinued) return;
+    if (this.#readers.isRepeatingJoin) this.#gap.note();
+    if (!this.isContinued) return this.#store();
     this.onMessagesMissed();
     for (const reader of this.#readers.all) {
       const hasJoined = this.#readers

@@ -38,8 +38,8 @@ export class Renewal {
   #offered: ClientUrl | undefined;
   /** The URL whose token the latest resume has named. */
   #named: ClientUrl | undefined;
-  /** The groups of the latest `renewed`. */
-  #groups: string[] | undefined;
+  /** The groups of the latest `renewed`, with the joins and leaves since then. */
+  #groups: Set<string> | undefined;
   /** True if the latest resume has followed a failed one. */
   #followsOutage = false;
   /** The offers that the gateway has refused in a row. */
@@ -108,9 +108,15 @@ export class Renewal {
     return this.#schedule.check(id);
   }
 
-  /** True if the session was not in the group when this socket got it. */
-  wasOutside(group: string): boolean {
-    return this.#groups?.includes(group) === false;
+  /** Whether the session is in a group. Only a resume tells that. */
+  isMember(group: string): boolean | undefined {
+    return this.#groups?.has(group);
+  }
+
+  /** A join or a leave has taken effect on this socket. */
+  setMember(group: string, isMember: boolean): void {
+    if (isMember) this.#groups?.add(group);
+    else this.#groups?.delete(group);
   }
 
   /** `url` has opened a new session. */
@@ -165,7 +171,7 @@ export class Renewal {
     this.#isReady = true;
     this.#accepted = url;
     this.#isUsable = true;
-    this.#groups = groups;
+    this.#groups = groups && new Set(groups);
     this.#refusals = 0;
     this.#swapped?.resolve(true);
     this.#schedule.onReady(url, this.#followsOutage);

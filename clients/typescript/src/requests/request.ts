@@ -90,6 +90,8 @@ export interface Request extends SubmitOptions {
    * since then have ended with that session.
    */
   isInterrupted?: boolean;
+  /** True for a join or a leave that was undone before its ack, and so is repeated. */
+  wasUndone?: boolean;
   /**
    * True once it was refused for now, or had to wait for another request. Later
    * requests may then be executed before it.

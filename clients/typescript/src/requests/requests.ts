@@ -79,6 +79,7 @@ interface StoredRequest extends Pick<
   hasState?: boolean;
   isOvertaken?: boolean;
   isInterrupted?: boolean;
+  wasUndone?: boolean;
 }
 
 export interface RequestsOwner {
@@ -740,6 +741,7 @@ export class Requests {
       hasState: request.hasState,
       isOvertaken: request.isOvertaken,
       isInterrupted: request.isInterrupted,
+      wasUndone: request.wasUndone,
     } satisfies StoredRequest);
   }
 
