@@ -74,6 +74,7 @@ import {
   CLOSE_NORMAL,
   CLOSE_SESSION_ENDED,
   CLOSE_TO_RESUME,
+  CLOSE_TOKEN_REFUSED,
 } from "./wire/socket.js";
 import { checkGrace } from "./workers/lease.js";
 import { subscriptionOf } from "./workers/loop.js";
@@ -819,6 +820,7 @@ export class OncewireClient {
     this.#reporter.onEnd(end);
     if (this.#stopped) return;
     const { code, reason, status } = end;
+    if (code === CLOSE_TOKEN_REFUSED) this.#groups.onTokenRefused();
     if (code === CLOSE_SESSION_ENDED && !this.#tombstones.mustAsk(end)) {
       this.#onSessionLost(reason, end.tombstone);
     }

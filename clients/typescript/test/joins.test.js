@@ -544,3 +544,36 @@ describe("a join that a renewal undoes before its ack", CONCURRENT, () => {
     }
   }
 });
+
+describe("acks that overtake a closed handle's message", CONCURRENT, () => {
+  for (const [who, join] of Object.entries(READERS)) {
+    for (const [kind, prefix] of Object.entries(KINDS)) {
+      for (const when of ["before", "after"]) {
+        test(`hide no gap from ${who} that joins ${when} the resume, in a group ${kind}`, async (t) => {
+          const scene = await Scene.start(t, prefix);
+          const { client, relay } = scene;
+          const handle = client.group(scene.group);
+          await within("the handle's join", handle.ready);
+          // By R16, a suspended session's socket gets acks but no messages, and then 4001.
+          relay.down = (frame) => frame.type !== "message" && frame;
+          await scene.send(1);
+          handle.close();
+          await until("the leave", async () => !(await scene.isMember()));
+          await scene.idle();
+          await scene.send(2);
+          if (when === "before") await within("the join", join(scene).ready);
+          relay.mend();
+          relay.cut(4001);
+          await until("the message", () => client.frames("message").length);
+          if (when === "after") await within("the join", join(scene).ready);
+
+          const log = await scene.logUpTo(3);
+          assert.ok(!log.includes(1) || log.includes("gap"), String(log));
+          if (when === "after" && log.includes(1)) {
+            assert.deepEqual(log, [1, "gap", 3]);
+          }
+        });
+      }
+    }
+  }
+});

@@ -6,7 +6,7 @@
 import { ignore } from "../base/async.js";
 import { ClosedError } from "../base/errors.js";
 import type { Request } from "../requests/request.js";
-import type { Requests } from "../requests/requests.js";
+import { OUTSTANDING_MAX, type Requests } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type {
   ConnectedFrame,
@@ -60,6 +60,8 @@ export class Groups {
    * Such a message can be routed later, if it waits for the ack of a join.
    */
   readonly #leftAfter = new Map<string, { leave: Request; id: number }>();
+  /** See `onTokenRefused`. A group's next message or join takes it out. */
+  readonly #overtaken = new Set<string>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
   /**
    * What handles do once the store has been read, which tells whether the
@@ -238,11 +240,14 @@ export class Groups {
     const left = this.#leftAfter.get(group);
     const leave = left && sequenceId <= left.id ? left.leave : undefined;
     const position = this.positionOf(frame);
+    const mayPrecedeLeave = this.#overtaken.delete(group);
     // Without history, a group that nobody has joined needs no reader.
-    if (!position && !leave && !this.#memberships.has(group)) {
+    const needsReader = position || leave || mayPrecedeLeave;
+    if (!needsReader && !this.#memberships.has(group)) {
       return messages.onMessage(frame, bytes);
     }
-    this.#membership(group).deliver({ frame, bytes, position, leave });
+    const arrival = { frame, bytes, position, leave, mayPrecedeLeave };
+    this.#membership(group).deliver(arrival);
   }
 
   onOutcome(request: Request, response: Response): void {
@@ -253,6 +258,7 @@ export class Groups {
     if (frame.type === "leaveGroup") {
       membership.onLeaveOutcome(request, response);
     } else {
+      this.#overtaken.delete(frame.group);
       membership.onJoinOutcome(request, response);
       this.#leaveUnreadSoon();
     }
@@ -262,9 +268,21 @@ export class Groups {
   onLeft(name: string, leave: Request, receivedId: number): void {
     const storedId = this.#context.storedId();
     for (const [other, { id }] of this.#leftAfter) {
+      // `onTokenRefused` needs the leaves that can be in flight at once.
+      if (this.#leftAfter.size < OUTSTANDING_MAX) break;
       if (id <= storedId) this.#leftAfter.delete(other);
     }
     this.#leftAfter.set(name, { leave, id: receivedId });
+  }
+
+  /**
+   * Only before such a close do acks overtake messages (R16). So unless a message
+   * has followed a leave's ack, the next socket may bring some from before it.
+   */
+  onTokenRefused(): void {
+    for (const [name, { id }] of this.#leftAfter) {
+      if (id >= this.#context.receivedId()) this.#overtaken.add(name);
+    }
   }
 
   /** See `Membership.needsNoRight`. */
@@ -305,6 +323,7 @@ export class Groups {
       membership.onSessionLost();
     }
     this.#leftAfter.clear();
+    this.#overtaken.clear();
   }
 
   /** Continues the groups of a lost session, and starts the named ones. */

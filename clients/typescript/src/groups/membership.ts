@@ -262,6 +262,10 @@ export class Membership {
     const readers = this.#readers.all.filter((reader) =>
       reader.accept(arrival, rewind),
     );
+    for (const reader of arrival.mayPrecedeLeave ? readers : []) {
+      if (this.#isAskedFor && !this.#isJoining) this.#gap.note(reader);
+      else reader.hasGapAtJoin = true;
+    }
     // The message shows that the session is in the group, also before an ack.
     const hasGap = this.#gap.isDue || readers.some(({ isGapDue }) => isGapDue);
     if (hasGap && readers.length > 0) this.#tellGap(readers);
@@ -416,7 +420,8 @@ export class Membership {
   #onAccepted(join: Request, ack: Response, reader: Reader): void {
     const { rewind } = optionsOf(join);
     this.#noteRewind(ack, reader, !join.isRejoin);
-    if (join.wasUndone) this.#gap.note(reader);
+    if (join.wasUndone || reader.hasGapAtJoin) this.#gap.note(reader);
+    reader.hasGapAtJoin = false;
     if (reader.state === "continuing") {
       if (ack.rewound) this.#onRewindDropped(ack, reader);
     } else if (reader.state !== "reading" || ack.position === undefined) {
