@@ -193,3 +193,21 @@ def test_a_leave_holds_if_its_session_is_lost_and_the_next_socket_drops(
     script.groups.on_attached(["a"], ["a"], [])
     assert script.request()["type"] == "leaveGroup"
     assert script.received() == []
+
+
+@pytest.mark.parametrize(
+    ("before", "expected"), [([], ["gap", 12, 15]), ([11], [11, 12, 15])]
+)
+def test_a_join_whose_ack_may_have_overtaken_a_message_of_before_a_leave_is_a_gap(
+    script, before, expected
+):
+    leave(script)
+    script.groups.open("a", None, None)
+    # The ack of a group without history has no position.
+    script.groups.on_ack({"ackId": script.request()["ackId"]}, None, "", 0)
+    script.send(*before)
+    script.groups.on_socket_end(is_for_bad_frame=False)
+    script.groups.on_token_refused()
+    script.groups.on_attached(["a"], [], [])
+    script.send(12, 15)
+    assert script.received() == expected

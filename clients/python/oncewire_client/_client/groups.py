@@ -57,6 +57,8 @@ class Groups:
         self.forbidden: set[str] = set()
         """The groups that get a second try after a resume, which may bring new rights."""
         self._second_tries: set[str] = set()
+        self._rejoined: set[str] = set()
+        """The groups without history that were left and joined since the last message."""
 
     # The application's calls
 
@@ -146,7 +148,16 @@ class Groups:
         self._second_tries |= self.forbidden
         self.forbidden.clear()
 
+    def on_token_refused(self) -> None:
+        """Only before such a close do acks overtake messages (R16). So the next socket
+        may bring messages from before a leave, and only history could tell which.
+        """
+        for name in self._rejoined:
+            self._edit(name).interrupt()
+        self._rejoined.clear()
+
     def on_session_lost(self, tombstone: Frame | None) -> None:
+        self._rejoined.clear()
         for ack_id, name in self._rejected.items():
             if not was_executed(ack_id, tombstone):
                 self._refuse(self._edit(name), "BadRequest", BAD_FRAME)
@@ -241,6 +252,8 @@ class Groups:
         if ack.get("rewound") and self._rewind_could_repeat(group):
             # The group then gets a gap, and a place that drops the rewound messages.
             ack = ack | {"rewound": 0, "complete": False}
+        if group.state is State.LEFT and "position" not in ack:
+            self._rejoined.add(group.name)
         if self._awaits_ack(group):
             group.on_awaited_ack(ack, self._inbox)
         else:
@@ -295,6 +308,7 @@ class Groups:
 
     def accepts(self, message: Frame) -> bool:
         """Returns whether the group's reader gets the message."""
+        self._rejoined.clear()
         group = self._edit(message["group"])
         self._members.add(group.name)
         if self._awaits_ack(group):

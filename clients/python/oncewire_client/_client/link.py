@@ -211,6 +211,7 @@ class Link:
     def _on_close(self, code: int | None) -> None:
         log_later(logging.INFO, "The socket has closed with the code %s", code)
         if code == CLOSE_TOKEN_REFUSED:
+            self._session.groups.on_token_refused()
             # A revocation may suspend a session whose token it spares. So a fixed URL
             # counts as refused only at the second 4001 in a row.
             if self._was_token_refused or not isinstance(self._source, ClientUrl):
