@@ -140,6 +140,27 @@ def test_a_join_that_is_unanswered_when_the_session_is_lost_is_a_gap(
     assert script.received() == ["gap", 22]
 
 
+@pytest.mark.parametrize(
+    ("rewind", "expected"),
+    [
+        ("1", ["gap", 15, 22]),
+        ("5s", ["gap", 15, 22]),
+        # These reach back to the first join: history has only one message.
+        ("2", [15, 22]),
+        (f"{EPOCH}.9", [15, 22]),
+    ],
+)
+def test_a_rewind_that_may_not_reach_back_to_its_unanswered_join_is_a_gap(
+    script, rewind, expected
+):
+    script.groups.open("a", rewind, None)
+    script.request()
+    script.connect(20)
+    script.ack(script.request(), 21, rewound=1)
+    script.send(15, 22)
+    assert script.received() == expected
+
+
 @pytest.mark.parametrize("is_sent", [False, True])
 def test_a_join_that_has_had_no_effect_is_no_gap(script, is_sent):
     script.groups.open("a", None, None)

@@ -10,6 +10,7 @@ messages, as after a lost session, it *continues* the group:
 """
 
 import enum
+import re
 from dataclasses import dataclass
 
 from .inbox import Inbox
@@ -76,9 +77,11 @@ class Group:
     has_had_history: bool = False
     """True once the inbox has had a message that a rewind could bring again."""
     unanswered_joins: int = 0
-    """The number of joins that were sent and have had no ack, except those with the
-    reader's `rewind`. Each may have put the session into the group.
+    """The number of joins that were sent and have had no ack. Each may have put the
+    session into the group.
     """
+    has_lost_rewind: bool = False
+    """True if a session was lost before the ack of the join with `rewind`."""
 
     def __post_init__(self) -> None:
         """Restores the types that JSON has lost."""
@@ -126,7 +129,9 @@ class Group:
 
     def on_session_lost(self) -> None:
         self.interrupt()
-        if self.unanswered_joins:
+        if self.unanswered_joins and self.rewind:
+            self.has_lost_rewind = True
+        elif self.unanswered_joins:
             self.state = State.INTERRUPTED
         self.unanswered_joins = 0
 
@@ -154,8 +159,10 @@ class Group:
         has_asked_for_messages = self.rewind or self.state is State.INTERRUPTED
         # An earlier join may have brought messages, which were dropped for lack of its ack.
         has_dropped = self.state is State.LEFT and self.unanswered_joins > 0
-        if has_dropped or (has_asked_for_messages and not ack.get("complete")):
+        is_incomplete = has_asked_for_messages and not ack.get("complete")
+        if has_dropped or is_incomplete or self._falls_short(ack):
             inbox.add_gap(self.name)
+        self.has_lost_rewind = False
         self.drop_through = ack.get("rewoundAfter", 0)
         self.state = State.LIVE
         if "position" not in ack:
@@ -175,6 +182,17 @@ class Group:
         elif not ack["rewound"]:
             self.rewind = None
             self.place = self.joined_at
+
+    def _falls_short(self, ack: Frame) -> bool:
+        """True if the rewind may not reach back to its first try, in a lost session.
+        The last 20 messages do if there are only 19. A position always does.
+        """
+        if not self.has_lost_rewind or not self.rewind:
+            return False
+        if self.rewind.isdigit():
+            rewound: int = ack.get("rewound", 0)
+            return rewound >= int(self.rewind)
+        return re.fullmatch(r"\d+[smh]", self.rewind) is not None
 
     def on_other_ack(self, ack: Frame, sequence_id: int, inbox: Inbox) -> None:
         """Takes the ack of a join while messages were not dropped. It may have overtaken

@@ -194,7 +194,7 @@ class Groups:
                 reason = "The request is above message_bytes_max."
                 self._refuse(group, "BadRequest", reason)
                 continue
-            if group.wish is not Wish.LEAVE and not group.rewind:
+            if group.wish is not Wish.LEAVE:
                 group.unanswered_joins += 1
             self.in_flight[ack_id] = name
             frames.append(frame)
