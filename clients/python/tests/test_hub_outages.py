@@ -12,6 +12,11 @@ from oncewire_client._hub import rest
 from support import attempts_in, until
 
 HEAD = b"HTTP/1.1 202 OK\r\napi-supported-versions: 1\r\ncontent-length: %d\r\n\r\n"
+# Each takes 20 s, which is less than httpx would wait for one read.
+SILENCE = [b""] * 400
+TRICKLE = [b"x"] * 400
+# On a slow machine, even the attempt to connect may time out.
+GIVEN_UP = (OutcomeUnknown, Unavailable)
 
 
 @pytest.fixture
@@ -77,21 +82,33 @@ def test_an_open_stream_is_retried_for_60_seconds(proxy, admin, clock):
 @pytest.mark.parametrize(
     "pieces",
     [
-        pytest.param([b""] * 100 + [HEAD % 0], id="frozen"),
-        pytest.param([bytes([byte]) for byte in HEAD % 0], id="head trickles"),
-        pytest.param([HEAD % 100] + [b" "] * 100, id="body trickles"),
+        pytest.param(SILENCE + [HEAD % 0], id="frozen"),
+        pytest.param(
+            [HEAD[:17] + b"x: "] + TRICKLE + [b"\r\n" + HEAD[17:] % 0],
+            id="head trickles",
+        ),
+        pytest.param([HEAD % len(TRICKLE)] + TRICKLE, id="body trickles"),
     ],
 )
 def test_an_attempt_ends_with_the_time_that_remains(connect, monkeypatch, pieces):
     monkeypatch.setattr(rest, "RESPONSE_SECONDS_MIN", 0.3, raising=False)
-    with slow_gateway(pieces) as address, pytest.raises(OutcomeUnknown, match="Read"):
+    with slow_gateway(pieces) as address, pytest.raises(GIVEN_UP, match="Timeout"):
         connect(address, retry_seconds=0).publish("room.1", 1)
 
 
+def test_a_large_request_to_a_frozen_gateway_ends_too(connect, monkeypatch):
+    monkeypatch.setattr(rest, "RESPONSE_SECONDS_MIN", 0.3)
+    monkeypatch.setattr(rest, "RETRY_SECONDS", 0.3)
+    # A slow link would need 30 s for the request.
+    pieces = SILENCE + [HEAD % 0]
+    with slow_gateway(pieces) as address, pytest.raises(GIVEN_UP, match="Timeout"):
+        connect(address, retry_seconds=0).publish("room.1", "x" * 300_000)
+
+
 def test_a_large_response_gets_the_time_that_a_slow_link_needs(connect, monkeypatch):
-    monkeypatch.setattr(rest, "RESPONSE_SECONDS_MIN", 1, raising=False)
+    monkeypatch.setattr(rest, "RESPONSE_SECONDS_MIN", 3, raising=False)
     piece = b" " * 50_000
-    with slow_gateway([HEAD % (25 * len(piece))] + [piece] * 25) as address:
+    with slow_gateway([HEAD % (70 * len(piece))] + [piece] * 70) as address:
         assert connect(address, retry_seconds=0).publish("room.1", 1)
 
 

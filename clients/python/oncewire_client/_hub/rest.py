@@ -207,6 +207,9 @@ class Rest:
         # An upload leaves the socket's buffer long before it arrives, so the wait for
         # the response includes it.
         upload_seconds = len(content or b"") / SLOW_BYTES_PER_SECOND
+        if has_deadline:
+            # Otherwise, a frozen gateway would hold a call with 1 MB for 100 s.
+            upload_seconds = min(upload_seconds, max(self.retry_seconds, RETRY_SECONDS))
         seconds = response_seconds + upload_seconds
         connect_seconds = min(response_seconds, CONNECT_SECONDS_MAX)
         timeout = httpx.Timeout(seconds, connect=connect_seconds)

@@ -29,6 +29,9 @@ const ATTEMPT_MS_MAX = 30_000;
  */
 const SLOW_BYTES_PER_MS = 10;
 
+/** An upload gets the retry time that remains, or this if that is less. */
+const UPLOAD_MS_MIN = 10_000;
+
 /** A hub logs at most one warning in this time, however many calls fail. */
 const WARNING_INTERVAL_MS = 30_000;
 
@@ -214,7 +217,10 @@ export class Rest {
     const attemptMs = attemptMsOf(deadline - performance.now());
     const onLate = () => abort.abort(new Error("no response in time"));
     // `fetch` does not reveal how far an upload has come.
-    const uploadMs = byteLength(body ?? "") / SLOW_BYTES_PER_MS;
+    const slowUploadMs = byteLength(body ?? "") / SLOW_BYTES_PER_MS;
+    // Otherwise, a frozen gateway would hold a call with 1 MB for 100 s.
+    const uploadMsMax = Math.max(deadline - performance.now(), UPLOAD_MS_MIN);
+    const uploadMs = Math.min(slowUploadMs, uploadMsMax);
     let lateAt = performance.now() + attemptMs + uploadMs;
     let timer = setTimeout(onLate, attemptMs + uploadMs);
     const onProgress = (bytes: number) => {
