@@ -378,7 +378,10 @@ export class OncewireClient {
   messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
     this.#reporter.onMessagesCalled();
     // The store, which may have gaps of the previous client, is read by then.
-    this.#started.promise.then(() => this.#groups.onMessagesCalled(), ignore);
+    this.#started.promise.then(
+      () => this.#groups.gaps.onMessagesCalled(),
+      ignore,
+    );
     return cancellable((signal) => this.#messages(signal));
   }
 
@@ -914,12 +917,14 @@ export class OncewireClient {
         if (isConsumer) this.#router.holdUntil(this.#journal.flush());
         return this.#reporter.onGap(gap, isShown);
       },
-      storePlace: (name, place) => this.#inbox.storePlace(name, place),
-      storedId: () => this.#inbox.storedId,
-      receivedId: () => this.#inbox.receivedId,
-      afterMessage: (id, action) => this.#inbox.afterMessage(id, action),
     };
-    return new Groups(this.#journal, this.#requests, owner, isConsumer);
+    return new Groups(
+      this.#journal,
+      this.#requests,
+      this.#inbox,
+      owner,
+      isConsumer,
+    );
   }
 
   #newRenewal(): Renewal {

@@ -4,9 +4,7 @@
  */
 import type { Journal, Stored } from "../stores/journal.js";
 import type { ErrorDetail } from "../wire/frames.js";
-import type { PendingGap } from "./pending_gap.js";
-import type { Reader } from "./reader.js";
-import type { Readers } from "./readers.js";
+import type { Context, Membership } from "./membership.js";
 
 const STORE_LOST_KEY = "storeLost";
 const BEGUN_KEY_PREFIX = "begun/";
@@ -57,40 +55,25 @@ export class Consumer {
   }
 }
 
-/** The parts of a `Membership` that a consumer uses. */
-interface Member {
-  readonly name: string;
-  readonly context: { consumer?: Consumer; receivedId(): number };
-  readonly readers: Readers;
-  readonly gap: PendingGap;
-  isForMessages(): boolean;
-  isLeaving(): boolean;
-  /** Notes that the token no longer names the group. */
-  unname(): void;
-  openMessages(): Reader;
-  rejoin(reader: Reader): void;
-  withdrawRejoins(reader: Reader): void;
-  store(): void;
-}
-
 /** The consumer's side of one `Membership`. Other clients never bar a reader. */
 export class ConsumedGroup {
-  readonly #member: Member;
+  readonly #member: Membership;
+  readonly #context: Context;
   /**
    * The session's last message before the consumer lost the group. The gateway
    * won't send the group's messages up to there again, even if unacknowledged.
    */
   barredAfter: number | undefined;
 
-  constructor(member: Member) {
+  constructor(member: Membership, context: Context) {
     this.#member = member;
+    this.#context = context;
   }
 
   /** True if `messages()` keeps its place while the session has no right. */
   get keepsPlace(): boolean {
-    const { context, isLeaving, isForMessages } = this.#member;
-    if (!context.consumer || isLeaving()) return false;
-    return isForMessages() || this.isBarred;
+    if (!this.#context.consumer || this.#member.isLeaving) return false;
+    return this.#member.isForMessages || this.isBarred;
   }
 
   /** True if the consumer has lost its right to the group. See `ReaderState`. */
@@ -106,31 +89,29 @@ export class ConsumedGroup {
     const reader = this.#member.openMessages();
     if (refusal) {
       this.#member.gap.noteLoss(refusal);
-      this.#member.unname();
+      this.#member.isNamed = false;
     }
-    this.#member.withdrawRejoins(reader);
+    this.#member.readers.withdrawRejoins(reader);
     reader.state = "barred";
-    this.barredAfter = this.#member.context.receivedId();
-    this.#member.store();
+    this.barredAfter = this.#context.inbox.receivedId;
   }
 
   /** A group of `join` is lost only if the gateway refuses `regain`. */
   onOutside(refusal: ErrorDetail, isJoined: boolean): void {
-    this.#member.unname();
+    this.#member.isNamed = false;
     this.bar(isJoined || this.isBarred ? undefined : refusal);
   }
 
   /** Continues a barred reader, because the session may have its right again. */
   regain(): void {
-    if (!this.isBarred || !this.#member.isForMessages()) return;
-    this.#member.rejoin(this.#member.openMessages());
-    this.#member.store();
+    if (!this.isBarred) return;
+    if (this.#member.isForMessages) this.#member.rejoinMessages();
   }
 
   /** Returns true if it has noted a gap, which it does once after a lost store. */
   noteGapIfStoreLost(): boolean {
-    const { context, name, gap } = this.#member;
-    if (!context.consumer?.takeLostStoreGap(name)) return false;
+    const { name, gap } = this.#member;
+    if (!this.#context.consumer?.takeLostStoreGap(name)) return false;
     gap.noteForJoin();
     return true;
   }

@@ -14,10 +14,11 @@ import type {
   Metadata,
   RenewedFrame,
   Response,
+  Upstream,
 } from "../wire/frames.js";
 import { Consumer } from "./consumer.js";
 import { type EmitGap, Gaps } from "./gaps.js";
-import { ORPHANS_KEY, PLACE_KEY_PREFIX } from "./inbox.js";
+import { type Inbox, ORPHANS_KEY, PLACE_KEY_PREFIX } from "./inbox.js";
 import { joinFrame, type JoinOptions } from "./join.js";
 import {
   type Context,
@@ -38,16 +39,14 @@ export interface Handle {
   close(): void;
 }
 
-export interface GroupsOwner extends Pick<
-  Context,
-  "storePlace" | "storedId" | "receivedId" | "afterMessage"
-> {
+export interface GroupsOwner {
   /** Takes a message for `messages()`. */
   onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
   onGap: EmitGap;
 }
 
 export class Groups {
+  readonly gaps: Gaps;
   readonly #context: Context;
   readonly #memberships = new Map<string, Membership>();
   /**
@@ -79,14 +78,16 @@ export class Groups {
   constructor(
     journal: Journal,
     requests: Requests,
+    inbox: Inbox,
     owner: GroupsOwner,
     isConsumer: boolean,
   ) {
+    this.gaps = new Gaps(journal, owner.onGap, isConsumer);
     this.#context = {
-      ...owner,
       journal,
       requests,
-      gaps: new Gaps(journal, owner.onGap, isConsumer),
+      inbox,
+      gaps: this.gaps,
       messages: { onMessage: owner.onMessage },
       sessionStart: () => this.#start!,
       consumer: isConsumer ? new Consumer(journal) : undefined,
@@ -103,18 +104,17 @@ export class Groups {
   }
 
   restore(stored: Stored, requests: Request[]): void {
-    this.#context.gaps.restore(stored);
+    this.gaps.restore(stored);
     this.#context.consumer?.restore(stored);
     const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
     for (const [name, record] of records) {
-      this.#membership(name).restore(
-        record,
-        stored.get(PLACE_KEY_PREFIX + name),
-      );
+      const place = stored.get<Place>(PLACE_KEY_PREFIX + name);
+      this.#membership(name).restore(record, place);
     }
-    for (const request of requests) {
-      if (request.frame.type !== "joinGroup") continue;
-      this.#membership(request.frame.group).restoreJoin(request);
+    // Takes over the joins that the previous client has left without an outcome.
+    for (const join of requests) {
+      if (join.frame.type !== "joinGroup") continue;
+      this.#membership(join.frame.group).readers.joins.set(join, undefined);
     }
     this.#start = stored.get(START_KEY);
     this.#runPostponed();
@@ -137,10 +137,6 @@ export class Groups {
     for (const membership of this.#memberships.values()) {
       membership.onRestored(stored.get(ORPHANS_KEY) === true);
     }
-  }
-
-  onMessagesCalled(): void {
-    this.#context.gaps.onMessagesCalled();
   }
 
   /** `messages()` has dropped some that the application has not had. */
@@ -169,11 +165,12 @@ export class Groups {
     const response = await request.result.promise;
     if (consumer) {
       // Only the rejoin tells whether a group that has come back has a gap.
-      await membership.awaitRejoins();
+      const { rejoins } = membership.readers;
+      await Promise.allSettled(rejoins.map(({ result }) => result.promise));
       // From here on the application relies on its place, also after a crash.
       await this.#context.journal.flush();
     }
-    return membership.resultOfJoin(response);
+    return membership.gap.resultOfJoin(response);
   }
 
   /** Undoes `join`. Rejects if the group has a handle. */
@@ -182,12 +179,9 @@ export class Groups {
     if (membership?.hasHandles) throw mixedUseOf(name);
     membership?.onLeaveCalled();
     // A later join starts afresh, and so ends no gap.
-    this.#context.gaps.takeLoss(name);
-    const request = this.#context.requests.submit({
-      type: "leaveGroup",
-      group: name,
-    });
-    await request.result.promise;
+    this.gaps.takeLoss(name);
+    const frame: Upstream = { type: "leaveGroup", group: name };
+    await this.#context.requests.submit(frame).result.promise;
   }
 
   /**
@@ -211,7 +205,7 @@ export class Groups {
     const membership = this.#membership(name);
     if (membership.isJoinCalled) throw mixedUseOf(name);
     const reader = new Reader(kind, listener, frame.rewind);
-    membership.addHandle(reader);
+    membership.readers.addHandle(reader);
     this.#afterRestore(() => membership.joinHandle(reader, frame));
     return {
       setMetadata: (metadata) => this.#setMetadata(name, reader, metadata),
@@ -229,7 +223,9 @@ export class Groups {
   /** See `Readers.awaitsAck`. After a resume, a rewind can precede its ack. */
   awaitsAck(frame: MessageFrame): boolean {
     if (frame.group === undefined || frame.delivery) return false;
-    return this.#memberships.get(frame.group)?.awaitsAck(frame) ?? false;
+    return (
+      this.#memberships.get(frame.group)?.readers.awaitsAck(frame) ?? false
+    );
   }
 
   /** Gives a message to its readers. */
@@ -266,7 +262,7 @@ export class Groups {
 
   /** The ack of a leave has arrived behind the message `receivedId`. */
   onLeft(name: string, leave: Request, receivedId: number): void {
-    const storedId = this.#context.storedId();
+    const storedId = this.#context.inbox.storedId;
     for (const [other, { id }] of this.#leftAfter) {
       // `onTokenRefused` needs the leaves that can be in flight at once.
       if (this.#leftAfter.size < OUTSTANDING_MAX) break;
@@ -281,7 +277,7 @@ export class Groups {
    */
   onTokenRefused(): void {
     for (const [name, { id }] of this.#leftAfter) {
-      if (id >= this.#context.receivedId()) this.#overtaken.add(name);
+      if (id >= this.#context.inbox.receivedId) this.#overtaken.add(name);
     }
   }
 
@@ -302,7 +298,7 @@ export class Groups {
     }
     for (const [name, membership] of [...this.#memberships]) {
       if (!present.has(name)) membership.onOutside();
-      membership.regain();
+      membership.consumed.regain();
     }
   }
 
@@ -352,7 +348,7 @@ export class Groups {
 
   onAttached(): void {
     // A consumer has declared that it reads.
-    if (this.#context.consumer) this.onMessagesCalled();
+    if (this.#context.consumer) this.gaps.onMessagesCalled();
     this.reportGaps();
     this.#leaveUnreadSoon();
   }
@@ -369,7 +365,7 @@ export class Groups {
    */
   clear(): void {
     for (const membership of this.#memberships.values()) membership.clear();
-    this.#context.gaps.clear();
+    this.gaps.clear();
   }
 
   /**

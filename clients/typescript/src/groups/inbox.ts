@@ -437,10 +437,7 @@ export class Inbox {
     if (!this.#isAbove(1)) return 0;
     const dropped = this.#unread.splice(0);
     for (const message of dropped) {
-      void this.#markProcessed(
-        this.#entries.get(message.processed)!,
-        undefined,
-      );
+      void this.#markProcessed(this.#entries.get(message.processed)!);
     }
     return dropped.length;
   }
@@ -461,7 +458,7 @@ export class Inbox {
     void this.#advance();
   }
 
-  #markProcessed(entry: Entry, state: unknown): Promise<void> {
+  #markProcessed(entry: Entry, state?: unknown): Promise<void> {
     if (this.#isClosed) {
       const failure = deferred();
       failure.reject(

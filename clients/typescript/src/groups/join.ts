@@ -53,11 +53,6 @@ export function optionsOf({
   return frame.type === "joinGroup" ? frame : {};
 }
 
-/** True for an interrupted join that has no rewind to bring back what it missed. */
-export function leavesGap(join: Request): boolean {
-  return join.isInterrupted === true && optionsOf(join).rewind === undefined;
-}
-
 /**
  * True if the rewind of an interrupted join may not reach back to its first try.
  * The last 20 messages do if there are only 19. A position always does.

@@ -45,7 +45,7 @@ export class JoinRetries {
     if (!response.error && !response.duplicate) {
       this.#renewal.setMember(frame.group, isJoin);
     }
-    if (this.#isOutdated(request)) return false;
+    if (this.#oppositesAfter(request).length > 0) return false;
     // It took effect on an earlier socket. A renewal has undone it since, or the
     // retry of an earlier request whose refusal was lost with that socket.
     if (response.duplicate && this.#renewal.isMember(frame.group) === !isJoin) {
@@ -76,18 +76,15 @@ export class JoinRetries {
       isChecked = await this.#renewal.check();
     }
     this.#held.delete(join);
-    if (this.#renewal.rights === rights || this.#isOutdated(join)) {
+    const isUndone = this.#oppositesAfter(join).length > 0;
+    if (this.#renewal.rights === rights || isUndone) {
       this.#requests.finish(join, refusal);
     } else {
       this.#requests.repeat(join);
     }
   }
 
-  /** A join's second try must not overtake a later leave, and vice versa. */
-  #isOutdated(request: Request): boolean {
-    return this.#oppositesAfter(request).length > 0;
-  }
-
+  /** A second try must not overtake these. */
   #oppositesAfter(request: Request): Request[] {
     const { outstanding } = this.#requests;
     const later = outstanding.slice(outstanding.indexOf(request));

@@ -6,19 +6,18 @@
  * Each reader has its own place. In a new session, it continues there by a join
  * of its own, its *rejoin*. That is so for a named group too.
  */
-import { ClosedError } from "../base/errors.js";
-import { groupOf, type Request } from "../requests/request.js";
+import { groupOf, isJoinOrLeave, type Request } from "../requests/request.js";
 import { failureOf, type Requests } from "../requests/requests.js";
 import type { Journal } from "../stores/journal.js";
 import type {
   ErrorDetail,
-  MessageFrame,
   Metadata,
   Response,
   Upstream,
 } from "../wire/frames.js";
 import { ConsumedGroup, type Consumer } from "./consumer.js";
 import type { DueGap, Gaps } from "./gaps.js";
+import type { Inbox } from "./inbox.js";
 import { fallsShort, joinFrame, optionsOf } from "./join.js";
 import { PendingGap } from "./pending_gap.js";
 import {
@@ -39,6 +38,7 @@ export const MEMBERSHIP_KEY_PREFIX = "membership/";
 export interface Context {
   readonly journal: Journal;
   readonly requests: Requests;
+  readonly inbox: Inbox;
   readonly gaps: Gaps;
   /** The listener of `messages()`. */
   readonly messages: Listener;
@@ -46,14 +46,6 @@ export interface Context {
   readonly consumer?: Consumer;
   /** Where the session began. */
   sessionStart(): Position;
-  /** The highest sequence id that can't come again after a restart. */
-  storedId(): number;
-  /** The highest sequence id that has been routed. */
-  receivedId(): number;
-  /** See `Inbox.storePlace`. */
-  storePlace(name: string, place: Place | undefined): void;
-  /** See `Inbox.afterMessage`. */
-  afterMessage(sequenceId: number, action: () => void): void;
   onHandleClosed(): void;
   /** Nobody has a use for this group any more. */
   onUnused(name: string): void;
@@ -95,131 +87,96 @@ export class Membership {
   readonly #context: Context;
   #joinedFor: JoinedFor = "nobody";
   /** True if the token or the `connect` handler has put the session in. */
-  #isNamed = false;
-  readonly #readers = new Readers();
+  isNamed = false;
+  readonly readers: Readers;
   #rewinds: readonly Rewind[] = [];
   #metadata: Metadata | undefined;
-  readonly #gap = new PendingGap();
+  readonly gap = new PendingGap();
   /** Not stored, because a handle may take over the previous client's join. */
   #lastCall: "join" | "leave" | undefined;
-  readonly #consumed: ConsumedGroup;
+  readonly consumed: ConsumedGroup;
 
   constructor(name: string, context: Context) {
     this.name = name;
     this.#context = context;
-    this.#consumed = new ConsumedGroup({
-      name,
-      context,
-      readers: this.#readers,
-      gap: this.#gap,
-      isForMessages: () => this.#isForMessages,
-      isLeaving: () => this.#isLeaving,
-      unname: () => {
-        this.#isNamed = false;
-      },
-      openMessages: () => this.#openMessages(),
-      rejoin: (reader) => this.#rejoin(reader),
-      withdrawRejoins: (reader) => this.#withdrawRejoins(reader),
-      store: () => this.#store(),
-    });
+    this.readers = new Readers(context.requests);
+    this.consumed = new ConsumedGroup(this, context);
   }
 
   /** True from a call of `join` until it fails, or until a call of `leave`. */
   get isJoinCalled(): boolean {
     if (this.#lastCall !== "join") return false;
-    return this.#joinedFor === "messages" || this.#readers.isJoiningMessages;
+    return this.#joinedFor === "messages" || this.readers.isJoiningMessages;
   }
 
   get hasHandles(): boolean {
-    return this.#readers.handles.length > 0;
+    return this.readers.handles.length > 0;
   }
 
   /** True if a new session would continue the group for the application. */
   get isContinued(): boolean {
-    return this.#isForMessages || this.#readers.has("handle");
-  }
-
-  get isNamed(): boolean {
-    return this.#isNamed;
+    return this.isForMessages || this.readers.has("handle");
   }
 
   /** True unless only the server has put the session into the group. */
   get #isAskedFor(): boolean {
-    return this.#joinedFor !== "nobody" || this.#isNamed || this.#isJoining;
+    return this.#joinedFor !== "nobody" || this.isNamed || this.#isJoining;
   }
 
-  get #isForMessages(): boolean {
-    return this.#isNamed || this.#joinedFor === "messages";
+  get isForMessages(): boolean {
+    return this.isNamed || this.#joinedFor === "messages";
   }
 
   get #isJoining(): boolean {
-    return this.#readers.joins.size > 0;
+    return this.readers.joins.size > 0;
   }
 
-  get #isLeaving(): boolean {
+  get isLeaving(): boolean {
     return this.#calls.some(({ frame }) => frame.type === "leaveGroup");
   }
 
   /** The application's joins and leaves that have no outcome yet. */
   get #calls(): Request[] {
-    const { requests } = this.#context;
-    return requests
-      .filter(({ type }) => type === "joinGroup" || type === "leaveGroup")
-      .filter((call) => !call.isRejoin && groupOf(call) === this.name);
+    const all = this.#context.requests.outstanding.filter(isJoinOrLeave);
+    return all.filter((call) => !call.isRejoin && groupOf(call) === this.name);
   }
 
   // What the application asks for
 
   /** Notes a join that was submitted for `messages()`. */
   joinMessages(request: Request): void {
-    this.#readers.joins.set(request, undefined);
+    this.readers.joins.set(request, undefined);
     this.#lastCall = "join";
   }
 
   onLeaveCalled(): void {
     this.#lastCall = "leave";
     // The gateway refuses even a leave without the right.
-    if (this.#consumed.isBarred) this.clear();
+    if (this.consumed.isBarred) this.clear();
   }
 
-  /** Resolves when the rejoins that are under way have their outcomes. */
-  async awaitRejoins(): Promise<void> {
-    const joins = [...this.#readers.joins.keys()];
-    const rejoins = joins.filter(({ isRejoin }) => isRejoin);
-    await Promise.allSettled(rejoins.map(({ result }) => result.promise));
-  }
-
-  /** See `PendingGap.resultOfJoin`. */
-  resultOfJoin(response: Response): Response {
-    return this.#gap.resultOfJoin(response);
-  }
-
-  /** Adds a handle, which waits until `joinHandle` is called. */
-  addHandle(reader: Reader): void {
-    this.#readers.addHandle(reader);
-  }
-
+  /** Joins for a handle, which has waited for the store to be read. */
   joinHandle(reader: Reader, frame: Upstream): void {
     if (reader.state === "closed") return;
     this.#joinedFor = "handles";
     const isPresence = reader.kind === "presence";
     // `messages()` may still be reading, because the previous client has called
     // `join`, or because a leave has no ack yet.
-    if (isPresence || !this.#isNamed) this.#closeMessages();
+    if (isPresence || !this.isNamed) this.#closeMessages();
     // Only a new member gets the list of a presence, so leave before the join.
-    if (isPresence && this.#readers.all[0] === reader) this.#leave();
+    if (isPresence && this.readers.all[0] === reader) this.#leave();
     const request = this.#context.requests.submit(frame, { scope: "process" });
-    this.#readers.joins.set(request, reader);
+    this.readers.joins.set(request, reader);
     this.#store();
   }
 
   /** Closes a handle, and withdraws its joins that have not been sent. */
   closeHandle(reader: Reader): void {
     if (reader.state === "closed") return;
-    this.#readers.close(reader);
-    for (const request of this.#readers.joinsOf(reader)) {
+    this.readers.close(reader);
+    for (const request of this.readers.joinsOf(reader)) {
       if (request.copies > 0) continue;
-      this.#withdraw(request);
+      this.readers.withdraw(request);
       // The other readers' gap may have waited for it.
       if (request.isRejoin) this.reportGap();
     }
@@ -229,29 +186,25 @@ export class Membership {
   /** Leaves the group if the session is in it only for closed handles. */
   leaveIfUnread(): void {
     if (this.#joinedFor !== "handles" || this.hasHandles) return;
-    if (this.#isNamed || this.#isJoining || this.#isLeaving) return;
+    if (this.isNamed || this.#isJoining || this.isLeaving) return;
     this.#leave();
   }
 
   // Messages
-
-  awaitsAck(frame: MessageFrame): boolean {
-    return this.#readers.awaitsAck(frame);
-  }
 
   /** Offers a message to every reader. */
   deliver(arrival: Arrival): void {
     if (this.#isForClosedHandles(arrival)) {
       return this.#dropForClosedHandles(arrival);
     }
-    const state = this.#readers.messages?.state ?? "outside";
+    const state = this.readers.messages?.state ?? "outside";
     // The server has added the session, or the ack of a `join` has yet to come.
     if ((state === "outside" || state === "barred") && !this.hasHandles) {
-      const reader = this.#openMessages();
+      const reader = this.openMessages();
       reader.state = "reading";
-      if (state === "barred") this.#gap.note(reader);
+      if (state === "barred") this.gap.note(reader);
       // The server's rewind may have what was processed with the lost store.
-      if (this.#consumed.noteGapIfStoreLost() && arrival.position) {
+      if (this.consumed.noteGapIfStoreLost() && arrival.position) {
         reader.place ??= this.#context.sessionStart();
       }
       this.#store();
@@ -259,18 +212,19 @@ export class Membership {
     const { frame, position } = arrival;
     const rewind =
       position && rewindOf(this.#rewinds, frame.sequenceId, position.revision);
-    const readers = this.#readers.all.filter((reader) =>
+    const readers = this.readers.all.filter((reader) =>
       reader.accept(arrival, rewind),
     );
-    for (const reader of arrival.mayPrecedeLeave ? readers : []) {
-      if (this.#isAskedFor && !this.#isJoining) this.#gap.note(reader);
+    const doubtful = arrival.mayPrecedeLeave ? readers : [];
+    for (const reader of doubtful) {
+      if (this.#isAskedFor && !this.#isJoining) this.gap.note(reader);
       else reader.hasGapAtJoin = true;
     }
     // The message shows that the session is in the group, also before an ack.
-    const hasGap = this.#gap.isDue || readers.some(({ isGapDue }) => isGapDue);
+    const hasGap = this.gap.isDue || readers.some(({ isGapDue }) => isGapDue);
     if (hasGap && readers.length > 0) this.#tellGap(readers);
     for (const reader of readers) reader.give(arrival);
-    if (this.#readers.messages) this.#storePlace();
+    if (this.readers.messages) this.#storePlace();
   }
 
   /**
@@ -278,14 +232,14 @@ export class Membership {
    * `messages()` would miss what was sent between their leave and its own join.
    */
   #isForClosedHandles({ leave, position }: Arrival): boolean {
-    if (this.hasHandles || this.#isNamed) return false;
+    if (this.hasHandles || this.isNamed) return false;
     if (leave?.scope) {
       // The join's ack has told where the kept messages of `messages()` begin.
       const isPlaced = position && this.#joinedFor === "messages";
       return leave.copies === 1 || !isPlaced;
     }
-    if (this.#joinedFor !== "handles" || this.#readers.messages) return false;
-    return this.#isLeaving || !this.#readers.isRepeatingJoin;
+    if (this.#joinedFor !== "handles" || this.readers.messages) return false;
+    return this.isLeaving || !this.readers.isRepeatingJoin;
   }
 
   /**
@@ -295,7 +249,7 @@ export class Membership {
   #dropForClosedHandles({ leave }: Arrival): void {
     const isJoined = this.#joinedFor === "messages";
     const isLate = isJoined && leave !== undefined && leave.copies > 1;
-    if (isLate || this.#readers.isRepeatingJoin) this.#gap.note();
+    if (isLate || this.readers.isRepeatingJoin) this.gap.note();
     this.#store();
     if (isLate) this.reportGap();
   }
@@ -305,9 +259,9 @@ export class Membership {
   onJoinOutcome(request: Request, response: Response): void {
     const { error } = response;
     if (!error) this.#metadata = optionsOf(request).metadata ?? this.#metadata;
-    if (!this.#readers.joins.has(request)) return this.#store();
-    const reader = this.#readers.joins.get(request);
-    this.#readers.joins.delete(request);
+    if (!this.readers.joins.has(request)) return this.#store();
+    const reader = this.readers.joins.get(request);
+    this.readers.joins.delete(request);
     // The application has yet to get this ack.
     if (fallsShort(request, response)) response.complete = false;
 
@@ -320,10 +274,10 @@ export class Membership {
   }
 
   /** True for a handle's join that adds nothing to being in a named group. */
-  needsNoRight(join: Request, reader = this.#readers.joins.get(join)): boolean {
+  needsNoRight(join: Request, reader = this.readers.joins.get(join)): boolean {
     const { rewind, metadata } = optionsOf(join);
     const isPlain = rewind === undefined && metadata === undefined;
-    return this.#isNamed && isPlain && reader?.kind === "handle";
+    return this.isNamed && isPlain && reader?.kind === "handle";
   }
 
   onLeaveOutcome(request: Request, { error }: Response): void {
@@ -331,11 +285,10 @@ export class Membership {
     if (!error) {
       if (!isForHandles) this.#closeMessages();
       // The group was named after the last handle had asked to leave it.
-      if (this.#isNamed) this.#rejoin(this.#openMessages());
+      if (this.isNamed) this.#rejoin(this.openMessages());
       this.#metadata = undefined;
-      for (const reader of this.#readers.all) {
-        if (this.#readers.isNew(reader)) reader.onEarlyInterruption();
-      }
+      const { newHandles } = this.readers;
+      for (const reader of newHandles) reader.onEarlyInterruption();
     }
     if (!error || isForHandles) this.#releaseHandles();
     this.#store();
@@ -355,26 +308,26 @@ export class Membership {
     if (response.error) return;
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
-    const reader = this.#openMessages();
+    const reader = this.openMessages();
     // The session's earlier messages were meant for handles.
-    if (this.#joinedFor === "handles" && !this.#isNamed && !reader.place) {
+    if (this.#joinedFor === "handles" && !this.isNamed && !reader.place) {
       reader.startAtJoin(response, optionsOf(request).rewind);
     }
-    if (!this.#consumed.isBarred) this.#onAccepted(request, response, reader);
+    if (!this.consumed.isBarred) this.#onAccepted(request, response, reader);
     this.#joinedFor = "messages";
-    this.#consumed.noteGapIfStoreLost();
-    if (response.complete === false) this.#gap.note();
-    this.#consumed.regain();
+    this.consumed.noteGapIfStoreLost();
+    if (response.complete === false) this.gap.note();
+    this.consumed.regain();
   }
 
   #onHandleJoinOutcome(join: Request, ack: Response, reader: Reader): void {
     const { error, position } = ack;
     if (!error) {
       this.#onAccepted(join, ack, reader);
-      this.#gap.reportJoin(reader, ack);
+      this.gap.reportJoin(reader, ack);
     } else if (error.name === "Forbidden" && this.needsNoRight(join, reader)) {
       if (reader.state === "joining") reader.start();
-      if (reader.place) this.#gap.reportJoin(reader, {});
+      if (reader.place) this.gap.reportJoin(reader, {});
       else this.#submitRejoin(reader);
     } else {
       this.#end(reader, failureOf(error, position));
@@ -393,26 +346,26 @@ export class Membership {
     if (ack.error) return this.#onRejoinRefused(join, ack.error, reader);
 
     if (reader.state === "continuing") {
-      if (!ack.complete) this.#gap.note(reader);
+      if (!ack.complete) this.gap.note(reader);
       reader.continueAtJoin(ack);
       this.#noteRewind(ack, reader);
     } else {
       this.#onAccepted(join, ack, reader);
     }
     // A handle without the right to join has waited for this ack.
-    if (!this.#readers.isNew(reader)) reader.listener.onJoined?.({});
+    if (!this.readers.isNew(reader)) reader.listener.onJoined?.({});
   }
 
   #onRejoinRefused(join: Request, error: ErrorDetail, reader: Reader): void {
-    if (this.#isNamed && optionsOf(join).metadata) {
+    if (this.isNamed && optionsOf(join).metadata) {
       // Only the metadata needs a role.
       this.#metadata = undefined;
       return this.#submitRejoin(reader);
     }
-    if (this.#consumed.keepsPlace) return this.#consumed.bar(error);
+    if (this.consumed.keepsPlace) return this.consumed.bar(error);
     reader.noteGap();
     reader.reportGap();
-    if (reader.isHandle || !this.#isLeaving) this.#noteLoss(error, reader);
+    if (reader.isHandle || !this.isLeaving) this.#noteLoss(error, reader);
     this.#end(reader, failureOf(error));
   }
 
@@ -420,7 +373,7 @@ export class Membership {
   #onAccepted(join: Request, ack: Response, reader: Reader): void {
     const { rewind } = optionsOf(join);
     this.#noteRewind(ack, reader, !join.isRejoin);
-    if (join.wasUndone || reader.hasGapAtJoin) this.#gap.note(reader);
+    if (join.wasUndone || reader.hasGapAtJoin) this.gap.note(reader);
     reader.hasGapAtJoin = false;
     if (reader.state === "continuing") {
       if (ack.rewound) this.#onRewindDropped(ack, reader);
@@ -438,7 +391,7 @@ export class Membership {
   #onRewindDropped(ack: Response, reader: Reader): void {
     // `join` has yet to return this ack to the application.
     ack.complete = false;
-    this.#gap.note(reader);
+    this.gap.note(reader);
   }
 
   /**
@@ -449,12 +402,12 @@ export class Membership {
     const { position, rewound, rewoundAfter } = ack;
     const start = parsePosition(position!);
     if (rewoundAfter !== undefined && !rewound) {
-      this.#context.afterMessage(rewoundAfter, () => {
+      this.#context.inbox.afterMessage(rewoundAfter, () => {
         if (reader.state !== "reading") return;
         reader.place ??= start;
         this.#storePlace();
       });
-    } else if (rewound || !this.#isNamed || reader.isHandle) {
+    } else if (rewound || !this.isNamed || reader.isHandle) {
       // Nothing before its join is owed to this reader.
       reader.start({ ...start, rewind: rewind ?? position });
     }
@@ -465,25 +418,24 @@ export class Membership {
     if (position === undefined || !rewound) return;
     const { revision } = parsePosition(position);
     const rewind = { after, revision, readerId: reader?.id, mayRepeat };
-    this.#rewinds = withRewind(this.#rewinds, rewind, this.#context.storedId());
+    this.#rewinds = withRewind(
+      this.#rewinds,
+      rewind,
+      this.#context.inbox.storedId,
+    );
   }
 
   // Renewals
 
-  /** See `ConsumedGroup.regain`. */
-  regain(): void {
-    this.#consumed.regain();
-  }
-
   /** The session is in the group, and its token or handler names it. */
   onNamed(): void {
-    if (this.#isNamed || this.#readers.has("presence")) return;
-    this.#isNamed = true;
-    const reader = this.#openMessages();
+    if (this.isNamed || this.readers.has("presence")) return;
+    this.isNamed = true;
+    const reader = this.openMessages();
     if (reader.state === "outside") reader.start();
-    this.#consumed.noteGapIfStoreLost();
-    if (this.#consumed.isBarred) this.#consumed.regain();
-    else if (!reader.place && !this.#isLeaving) this.#submitRejoin(reader);
+    this.consumed.noteGapIfStoreLost();
+    if (this.consumed.isBarred) this.consumed.regain();
+    else if (!reader.place && !this.isLeaving) this.#submitRejoin(reader);
     this.#store();
   }
 
@@ -492,15 +444,18 @@ export class Membership {
    * and with it the messages that were waiting.
    */
   onInterrupted(): void {
-    if (this.#consumed.keepsPlace) return this.#consumed.bar();
-    if (this.#readers.isRepeatingJoin) this.#gap.note();
+    if (this.consumed.keepsPlace) {
+      this.consumed.bar();
+      return this.#store();
+    }
+    if (this.readers.isRepeatingJoin) this.gap.note();
     if (!this.isContinued) return this.#store();
     this.onMessagesMissed();
-    for (const reader of this.#readers.all) {
-      const hasJoined = this.#readers
+    for (const reader of this.readers.all) {
+      const hasJoined = this.readers
         .joinsOf(reader)
         .some(({ copies }) => copies > 0);
-      if (hasJoined || !this.#readers.isNew(reader)) reader.noteGap();
+      if (hasJoined || !this.readers.isNew(reader)) reader.noteGap();
       else reader.onEarlyInterruption();
     }
     this.#store();
@@ -513,18 +468,19 @@ export class Membership {
   onOutside(): void {
     const message = "the session is no longer in the group";
     const refusal = { name: "Forbidden", message };
-    if (this.#consumed.keepsPlace) {
-      return this.#consumed.onOutside(refusal, this.#joinedFor === "messages");
+    if (this.consumed.keepsPlace) {
+      this.consumed.onOutside(refusal, this.#joinedFor === "messages");
+      return this.#store();
     }
     // If closed handles have left the group, their last messages may still follow.
     const { hasHandles } = this;
-    for (const reader of this.#readers.all) {
-      if (this.#readers.isNew(reader)) {
+    for (const reader of this.readers.all) {
+      if (this.readers.isNew(reader)) {
         reader.onEarlyInterruption();
-      } else if (this.#readers.joinsOf(reader).length > 0) {
-        if (reader.state === "reading") this.#gap.note(reader);
+      } else if (this.readers.joinsOf(reader).length > 0) {
+        if (reader.state === "reading") this.gap.note(reader);
       } else if (reader.state !== "outside") {
-        const isWanted = this.#isForMessages && !this.#isLeaving;
+        const isWanted = this.isForMessages && !this.isLeaving;
         if (reader.isHandle || isWanted) this.#noteLoss(refusal, reader);
         this.#end(reader, failureOf(refusal));
       }
@@ -538,27 +494,24 @@ export class Membership {
 
   /** The joins that are under way have failed, because they are another user's. */
   disown(error: Error): void {
-    const newReaders = this.#readers.all.filter((reader) =>
-      this.#readers.isNew(reader),
-    );
-    this.#readers.joins.clear();
+    const { newHandles } = this.readers;
+    this.readers.joins.clear();
     this.#metadata = undefined;
-    for (const reader of newReaders) this.#end(reader, error);
+    for (const reader of newHandles) this.#end(reader, error);
     this.#store();
   }
 
   /** `messages()` has missed something that no rejoin brings back. */
   onMessagesMissed(): void {
-    if (this.#isForMessages || this.#consumed.isBarred) this.#gap.note();
+    if (this.isForMessages || this.consumed.isBarred) this.gap.note();
   }
 
   onSessionLost(): void {
-    for (const reader of this.#readers.all) reader.skipThrough = 0;
-    for (const request of this.#readers.joins.keys()) {
-      if (request.isRejoin) this.#readers.joins.delete(request);
-    }
+    for (const reader of this.readers.all) reader.skipThrough = 0;
+    const { joins, rejoins } = this.readers;
+    for (const rejoin of rejoins) joins.delete(rejoin);
     this.#rewinds = [];
-    this.#consumed.barredAfter = undefined;
+    this.consumed.barredAfter = undefined;
     this.#store();
   }
 
@@ -567,8 +520,8 @@ export class Membership {
    * session is in the group from `start` on.
    */
   continueHandles(isNamed: boolean, start: Place | undefined): void {
-    this.#isNamed = isNamed && !this.#readers.has("presence");
-    for (const reader of this.#readers.handles) {
+    this.isNamed = isNamed && !this.readers.has("presence");
+    for (const reader of this.readers.handles) {
       this.#continueHandle(reader, start);
     }
   }
@@ -576,35 +529,33 @@ export class Membership {
   /** `wasNamed` says whether the lost session's token or handler named the group. */
   continueMessages(wasNamed: boolean, start: Place | undefined): void {
     this.#continueMessages(wasNamed, start);
-    if (this.#consumed.isBarred) {
-      this.#forgetPlaceIfRolledBack(this.#openMessages());
-    }
-    if (this.#isNamed) this.#consumed.noteGapIfStoreLost();
+    if (this.isNamed) this.consumed.noteGapIfStoreLost();
     this.#releaseHandles();
     this.#store();
   }
 
   #continueMessages(wasNamed: boolean, start: Place | undefined): void {
-    const reader = this.#readers.messages;
+    const reader = this.readers.messages;
     const isJoined = this.#joinedFor === "messages";
     const isConsumer = this.#context.consumer !== undefined;
-    const { isBarred } = this.#consumed;
+    const { isBarred } = this.consumed;
     // Such a reader stays barred until a join is accepted. Otherwise it would lose
     // its place with a join that is refused or given up.
     const awaitsRight = isBarred || (wasNamed && isConsumer);
     const isWanted =
-      this.#isForMessages || (this.#readers.isJoiningMessages && !awaitsRight);
+      this.isForMessages || (this.readers.isJoiningMessages && !awaitsRight);
     const wasInGroup =
       isJoined || wasNamed || isBarred || reader?.place !== undefined;
     // Only a reader that stays in the group catches up on what the join has missed.
-    const catchesUp = wasInGroup && !this.#isLeaving;
-    if (!catchesUp && this.#readers.hasJoinWithGap()) {
+    const catchesUp = wasInGroup && !this.isLeaving;
+    if (!catchesUp && this.readers.hasJoinWithGap()) {
       this.#context.gaps.onLost(this.name);
     }
+    if (reader) this.#forgetPlaceIfRolledBack(reader);
     if (reader && isWanted && wasInGroup) {
-      this.#rejoinInNewSession(reader);
-    } else if (this.#isNamed) {
-      const opened = this.#openMessages();
+      this.#rejoin(reader);
+    } else if (this.isNamed) {
+      const opened = this.openMessages();
       opened.start(start);
       if (!opened.place) this.#submitRejoin(opened);
     } else if (isBarred) {
@@ -612,10 +563,10 @@ export class Membership {
     } else if (wasNamed) {
       const message = "the new session's token does not name the group";
       const refusal = { name: "Forbidden", message };
-      if (isConsumer && !this.#isLeaving) return this.#consumed.bar(refusal);
+      if (isConsumer && !this.isLeaving) return this.consumed.bar(refusal);
       this.#noteLoss(refusal);
       this.#closeMessages();
-    } else if (reader?.place && this.#precedesSession(reader.place)) {
+    } else if (reader?.place) {
       // Only the server had put the lost session into the group.
       reader.state = "outside";
     } else {
@@ -625,33 +576,31 @@ export class Membership {
 
   #continueHandle(reader: Reader, start: Place | undefined): void {
     const isContinued = reader.hasRead && reader.place !== undefined;
-    if (isContinued || !this.#readers.isNew(reader)) {
-      return this.#rejoinInNewSession(reader);
+    if (isContinued || !this.readers.isNew(reader)) {
+      this.#forgetPlaceIfRolledBack(reader);
+      return this.#rejoin(reader);
     }
-    if (this.#readers.hasJoinWithGap(reader)) reader.noteGap();
+    if (this.readers.hasJoinWithGap(reader)) reader.noteGap();
     reader.onEarlyInterruption();
-    if (this.#isNamed && reader.state === "joining") reader.start(start);
+    if (this.isNamed && reader.state === "joining") reader.start(start);
   }
 
-  /** False after a rollback of the log, which uses old revisions again. */
-  #precedesSession(place: Place): boolean {
-    return isBeyond(this.#context.sessionStart(), place);
-  }
-
+  /** After a rollback, the log uses old revisions again. */
   #forgetPlaceIfRolledBack(reader: Reader): void {
-    if (reader.place && !this.#precedesSession(reader.place)) {
-      reader.place = undefined;
-    }
+    if (!reader.place) return;
+    const start = this.#context.sessionStart();
+    if (!isBeyond(start, reader.place)) reader.place = undefined;
   }
 
-  #rejoinInNewSession(reader: Reader): void {
-    this.#forgetPlaceIfRolledBack(reader);
+  /** Continues `messages()` from its place, within the session. */
+  rejoinMessages(reader = this.openMessages()): void {
     this.#rejoin(reader);
+    this.#store();
   }
 
   #rejoin(reader: Reader): void {
     reader.state = reader.place ? "continuing" : "reading";
-    if (!reader.place) this.#gap.note(reader);
+    if (!reader.place) this.gap.note(reader);
     this.#submitRejoin(reader);
   }
 
@@ -661,11 +610,11 @@ export class Membership {
    * messages, because that needs no role.
    */
   #submitRejoin(reader: Reader): void {
-    this.#withdrawRejoins(reader);
+    this.readers.withdrawRejoins(reader);
     let rewind;
     if (reader.state === "continuing") {
       rewind = continuationOf(reader.place!);
-    } else if (this.#isNamed) {
+    } else if (this.isNamed) {
       const start = this.#context.sessionStart();
       rewind = continuationOf({ ...start, rewind: "0" });
     }
@@ -675,20 +624,20 @@ export class Membership {
       isUrgent: true,
       scope: "process",
     });
-    this.#readers.joins.set(request, reader);
+    this.readers.joins.set(request, reader);
   }
 
   // Gaps
 
   /** Notes that a reader, or else `messages()`, has lost the group. */
   #noteLoss(refusal: ErrorDetail, reader?: Reader): void {
-    this.#gap.noteLoss(refusal, reader);
+    this.gap.noteLoss(refusal, reader);
     if (!reader?.isHandle) this.#context.gaps.onLost(this.name);
   }
 
   /** Tells of a gap, unless a rejoin has yet to end it. */
   reportGap(): void {
-    if (!this.#readers.isRejoining) this.#tellGap([]);
+    if (this.readers.rejoins.length === 0) this.#tellGap([]);
   }
 
   /**
@@ -696,10 +645,10 @@ export class Membership {
    * handle whose first join has no ack waits, unless it is among `receivers`.
    */
   #tellGap(receivers: readonly Reader[]): void {
-    const readers = this.#readers.all.filter(
-      (reader) => !this.#readers.isNew(reader) || receivers.includes(reader),
+    const readers = this.readers.all.filter(
+      (reader) => !this.readers.isNew(reader) || receivers.includes(reader),
     );
-    const gap = this.#gap.end(readers);
+    const gap = this.gap.end(readers);
     if (!gap) return;
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
@@ -717,23 +666,18 @@ export class Membership {
 
   restore(record: StoredMembership, place: Place | undefined): void {
     this.#joinedFor = record.joinedFor;
-    this.#isNamed = record.isNamed;
+    this.isNamed = record.isNamed;
     this.#metadata = record.metadata;
-    this.#gap.restore(record.gap);
+    this.gap.restore(record.gap);
     this.#rewinds = record.rewinds;
-    this.#consumed.barredAfter = record.barredAfter;
+    this.consumed.barredAfter = record.barredAfter;
     if (!record.messages) return;
-    Object.assign(this.#openMessages(), record.messages, { place });
-  }
-
-  /** Takes over a join that the previous client has left without an outcome. */
-  restoreJoin(request: Request): void {
-    this.#readers.joins.set(request, undefined);
+    Object.assign(this.openMessages(), record.messages, { place });
   }
 
   /** See `InboxOwner.onSkipped`. */
   skipTo(place: Place): void {
-    this.#openMessages().place = place;
+    this.openMessages().place = place;
     this.#store();
   }
 
@@ -745,17 +689,15 @@ export class Membership {
    * messages that it had when it was barred.
    */
   onRestored(hasOrphans: boolean): void {
-    const reader = this.#readers.messages;
-    if (!reader || this.#consumed.isBarred) return;
+    const reader = this.readers.messages;
+    if (!reader || this.consumed.isBarred) return;
     const isContinuing = reader.state === "continuing";
-    const barredAfter = this.#consumed.barredAfter ?? 0;
-    const isBehind = hasOrphans || this.#context.storedId() < barredAfter;
+    const barredAfter = this.consumed.barredAfter ?? 0;
+    const isBehind = hasOrphans || this.#context.inbox.storedId < barredAfter;
     const wasRejoining = isContinuing || awaitsContinuation(reader.place);
-    const isInterrupted = isBehind || wasRejoining || this.#gap.isDue;
-    const isWanted = this.#isForMessages || isContinuing;
-    if (!isInterrupted || !isWanted) return;
-    this.#rejoin(reader);
-    this.#store();
+    const isInterrupted = isBehind || wasRejoining || this.gap.isDue;
+    const isWanted = this.isForMessages || isContinuing;
+    if (isInterrupted && isWanted) this.rejoinMessages(reader);
   }
 
   /** Forgets the previous client's membership. Joins that are under way stay. */
@@ -763,75 +705,63 @@ export class Membership {
     this.#closeMessages();
     this.#releaseHandles();
     this.#metadata = undefined;
-    this.#gap.clear();
+    this.gap.clear();
     this.#store();
   }
 
   /** Ends all handles, because the client has stopped. */
   endHandles(failure?: Error): void {
-    for (const reader of this.#readers.handles) {
-      this.#readers.close(reader);
+    for (const reader of this.readers.handles) {
+      this.readers.close(reader);
       reader.listener.onEnd?.(failure);
     }
-    this.#readers.joins.clear();
+    this.readers.joins.clear();
   }
 
   /** Stores the membership, or forgets it if nobody has a use for it. */
   #store(): void {
     this.#storePlace();
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
-    const isUsed = this.#isAskedFor || this.#readers.all.length > 0;
-    if (!isUsed && !this.#gap.isDue) {
+    const isUsed = this.#isAskedFor || this.readers.all.length > 0;
+    if (!isUsed && !this.gap.isDue) {
       this.#context.onUnused(this.name);
       this.#context.journal.set(key, undefined);
       return;
     }
-    const reader = this.#readers.messages;
+    const reader = this.readers.messages;
     const record: StoredMembership = {
       joinedFor: this.#joinedFor,
-      isNamed: this.#isNamed,
+      isNamed: this.isNamed,
       messages: reader && {
         state: reader.state,
         skipThrough: reader.skipThrough,
       },
       metadata: this.#metadata,
-      gap: this.#gap.stored,
+      gap: this.gap.stored,
       rewinds: this.#rewinds,
-      barredAfter: this.#consumed.barredAfter,
+      barredAfter: this.consumed.barredAfter,
     };
     this.#context.journal.set(key, record);
   }
 
   #storePlace(): void {
-    this.#context.storePlace(this.name, this.#readers.messages?.place);
+    this.#context.inbox.storePlace(this.name, this.readers.messages?.place);
   }
 
   // Readers and their requests
 
   /** Returns the reader of `messages()`. A lost group comes back with a gap. */
-  #openMessages(): Reader {
-    if (this.#context.gaps.takeLoss(this.name)) this.#gap.note();
-    return this.#readers.openMessages(this.#context.messages);
-  }
-
-  /** Gives up a join, whether or not it has been sent. */
-  #withdraw(join: Request): void {
-    this.#readers.joins.delete(join);
-    this.#context.requests.fail(join, new ClosedError("the join is withdrawn"));
-  }
-
-  #withdrawRejoins(reader: Reader): void {
-    for (const join of this.#readers.joinsOf(reader)) {
-      if (join.isRejoin) this.#withdraw(join);
-    }
+  openMessages(): Reader {
+    if (this.#context.gaps.takeLoss(this.name)) this.gap.note();
+    return this.readers.openMessages(this.#context.messages);
   }
 
   /** Stops reading for `messages()`, without leaving the group. */
   #closeMessages(): void {
-    const reader = this.#readers.messages;
-    if (reader) this.#readers.close(reader);
+    const reader = this.readers.messages;
+    if (reader) this.readers.close(reader);
     if (this.#joinedFor === "messages") this.#joinedFor = "nobody";
-    this.#isNamed = false;
+    this.isNamed = false;
   }
 
   /** The session is not in the group for closed handles any more. */

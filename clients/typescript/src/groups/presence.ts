@@ -97,10 +97,8 @@ export class MemberList {
       case "away":
       case "back":
       case "left":
-        return (
-          message.at > this.#listAt &&
-          this.#set(message, message.at, message.event !== "left")
-        );
+        if (message.at <= this.#listAt) return false;
+        return this.#set(message, message.at, message.event !== "left");
       default:
         return false;
     }
@@ -111,13 +109,9 @@ export class MemberList {
     at: number,
     isPresent: boolean,
   ): boolean {
-    if (
-      at <
-      ((this.#present.get(connectionId) ?? this.#departed.get(connectionId))
-        ?.at ?? 0)
-    ) {
-      return false;
-    }
+    const known =
+      this.#present.get(connectionId) ?? this.#departed.get(connectionId);
+    if (known && at < known.at) return false;
     this.#present.delete(connectionId);
     this.#departed.delete(connectionId);
     if (isPresent) {
@@ -213,14 +207,9 @@ export class Watchers {
           joined.resolve();
         },
         onMessage({ dataType, data }) {
-          if (
-            dataType === "json" &&
-            watch.list.apply(data as PresenceMessage)
-          ) {
-            notify(watch);
-          }
+          if (dataType !== "json") return;
+          if (watch.list.apply(data as PresenceMessage)) notify(watch);
         },
-
         onEnd: (error) => {
           this.#watches.delete(group);
           joined.reject(error ?? new ClosedError("the client has stopped"));

@@ -98,8 +98,8 @@ export class Reader {
   skipThrough = 0;
   /** True if it may have had a message from before a leave. */
   hasGapAtJoin = false;
-  #hasRead = false;
-  #isGapDue = false;
+  hasRead = false;
+  isGapDue = false;
   #gaps = 0;
 
   constructor(kind: ReaderKind, listener: Listener, rewind?: string) {
@@ -120,14 +120,6 @@ export class Reader {
    */
   get isHandle(): boolean {
     return this.kind !== "messages";
-  }
-
-  get hasRead(): boolean {
-    return this.#hasRead;
-  }
-
-  get isGapDue(): boolean {
-    return this.#isGapDue;
   }
 
   /** True while its join with a rewind has no ack. */
@@ -158,7 +150,7 @@ export class Reader {
   give({ frame, bytes }: Arrival): void {
     // A listener of the event `gap` may have closed it.
     if (this.state === "closed") return;
-    this.#hasRead = true;
+    this.hasRead = true;
     this.listener.onMessage(frame, bytes, this.#gaps);
   }
 
@@ -194,7 +186,7 @@ export class Reader {
    * One that has had no message has missed none, and starts at that join.
    */
   onEarlyInterruption(): void {
-    if (this.#hasRead) return this.noteGap();
+    if (this.hasRead) return this.noteGap();
     if (this.state !== "reading") return;
     this.state = "joining";
     this.place = undefined;
@@ -202,13 +194,13 @@ export class Reader {
 
   /** Several signs of one gap count as one. */
   noteGap(): void {
-    this.#isGapDue = true;
+    this.isGapDue = true;
   }
 
   /** Tells the listener of a noted gap. Call it only once that has ended. */
   reportGap(): void {
-    if (!this.#isGapDue) return;
-    this.#isGapDue = false;
+    if (!this.isGapDue) return;
+    this.isGapDue = false;
     this.#gaps++;
     this.listener.onGap?.();
   }

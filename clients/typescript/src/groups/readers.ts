@@ -1,10 +1,13 @@
 /** The readers of one group, and their joins that have no answer yet. */
+import { ClosedError } from "../base/errors.js";
 import { type Request, wasSentBefore } from "../requests/request.js";
+import type { Requests } from "../requests/requests.js";
 import type { MessageFrame } from "../wire/frames.js";
-import { leavesGap } from "./join.js";
+import { optionsOf } from "./join.js";
 import { type Listener, Reader, type ReaderKind } from "./reader.js";
 
 export class Readers {
+  readonly #requests: Requests;
   /**
    * Each join's reader. A join from `join()` has none, because the reader of
    * `messages()` is opened only by its ack.
@@ -14,18 +17,23 @@ export class Readers {
    * `messages()` comes first. The array is replaced, never changed, because a
    * listener may open or close a handle.
    */
-  #all: readonly Reader[] = [];
+  all: readonly Reader[] = [];
 
-  get all(): readonly Reader[] {
-    return this.#all;
+  constructor(requests: Requests) {
+    this.#requests = requests;
   }
 
   get messages(): Reader | undefined {
-    return this.#all.find(({ isHandle }) => !isHandle);
+    return this.all.find(({ isHandle }) => !isHandle);
   }
 
   get handles(): Reader[] {
-    return this.#all.filter(({ isHandle }) => isHandle);
+    return this.all.filter(({ isHandle }) => isHandle);
+  }
+
+  /** See `isNew`. */
+  get newHandles(): Reader[] {
+    return this.all.filter((reader) => this.isNew(reader));
   }
 
   /** True while a `join()` has no ack. */
@@ -38,8 +46,8 @@ export class Readers {
     return this.joinsOf(undefined).some(wasSentBefore);
   }
 
-  get isRejoining(): boolean {
-    return [...this.joins.keys()].some(({ isRejoin }) => isRejoin);
+  get rejoins(): Request[] {
+    return [...this.joins.keys()].filter(({ isRejoin }) => isRejoin);
   }
 
   /**
@@ -48,14 +56,14 @@ export class Readers {
    * rewinds of other groups fill the outbox.
    */
   get #isBeforeContinuations(): boolean {
-    if (this.#all.some(({ state }) => state !== "continuing")) return false;
+    if (this.all.some(({ state }) => state !== "continuing")) return false;
     // Only if a join is sent again can its rewind precede its ack.
     const joins = [...this.joins.keys()];
     return joins.every((join) => join.isRejoin && !wasSentBefore(join));
   }
 
   has(kind: ReaderKind): boolean {
-    return this.#all.some((reader) => reader.kind === kind);
+    return this.all.some((reader) => reader.kind === kind);
   }
 
   joinsOf(reader: Reader | undefined): Request[] {
@@ -68,9 +76,13 @@ export class Readers {
     return this.joinsOf(reader).some(({ isRejoin }) => !isRejoin);
   }
 
-  /** See `leavesGap`. Without a reader, it is about the joins of `join()`. */
+  /**
+   * True if an interrupted join has no rewind to bring back what it missed.
+   * Without a reader, it is about the joins of `join()`.
+   */
   hasJoinWithGap(reader?: Reader): boolean {
-    return this.joinsOf(reader).some(leavesGap);
+    const joins = this.joinsOf(reader).filter((join) => join.isInterrupted);
+    return joins.some((join) => optionsOf(join).rewind === undefined);
   }
 
   /** Whether a message must wait for the ack of a join. */
@@ -91,7 +103,7 @@ export class Readers {
   }
 
   addHandle(reader: Reader): void {
-    this.#all = [...this.#all, reader];
+    this.all = [...this.all, reader];
   }
 
   /** Returns the reader of `messages()`, which it adds if there is none. */
@@ -99,12 +111,24 @@ export class Readers {
     const existing = this.messages;
     if (existing) return existing;
     const reader = new Reader("messages", listener);
-    this.#all = [reader, ...this.#all];
+    this.all = [reader, ...this.all];
     return reader;
+  }
+
+  /** Gives up a join, whether or not it has been sent. */
+  withdraw(join: Request): void {
+    this.joins.delete(join);
+    this.#requests.fail(join, new ClosedError("the join is withdrawn"));
+  }
+
+  withdrawRejoins(reader: Reader): void {
+    for (const join of this.joinsOf(reader)) {
+      if (join.isRejoin) this.withdraw(join);
+    }
   }
 
   close(reader: Reader): void {
     reader.state = "closed";
-    this.#all = this.#all.filter((other) => other !== reader);
+    this.all = this.all.filter((other) => other !== reader);
   }
 }
