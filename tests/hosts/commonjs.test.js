@@ -58,7 +58,11 @@ for (const [module, files] of [
       strict: true,
       skipDefaultLibCheck: true,
       types: [],
-      paths: { react: ["../../../clients/typescript/node_modules/@types/react/index.d.ts"] },
+      paths: {
+        react: [
+          "../../../clients/typescript/node_modules/@types/react/index.d.ts",
+        ],
+      },
     };
     const project = JSON.stringify({ compilerOptions, files });
     await writeFile(path.join(folder, "tsconfig.json"), project);
