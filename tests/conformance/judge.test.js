@@ -177,6 +177,15 @@ const REJECTED = {
     [{ event: "rights", group: "other" }, GAP],
     PLAIN,
   ],
+  "a gap after a revocation without a leave": [
+    /without a cause/,
+    [{ event: "revocation" }, GAP],
+    PLAIN,
+  ],
+  "a gap long after a leave and a revocation": [
+    /without a cause/,
+    [END, LEFT, JOIN, ANSWER, READY, { event: "revocation" }, SETTLED, GAP],
+  ],
   "a gap for a join that was answered before the loss": [
     /without a cause/,
     [END, LEFT, JOIN, ANSWER, READY, LOSS, GAP],

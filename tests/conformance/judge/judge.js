@@ -11,6 +11,7 @@
  * | `outcome` | `request`, `outcome` | when the client reports it. A later one replaces it |
  * | `session` | `connectionId` | when the client reports it |
  * | `cut` | | before the client's sockets are dropped |
+ * | `revocation` | | before the client's tokens are revoked |
  * | `sessionEnd` | `connectionId`? | before the world ends that session, or does something that may end any |
  * | `tombstoneLost` | | before the world deletes a tombstone |
  * | `stop`, `start` | | before the client's process ends or begins. `stop` may have `endSession` |

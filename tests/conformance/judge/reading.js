@@ -127,6 +127,9 @@ function causeOf(reader, time, run) {
   if (!reader.isHandle && [...run.readers.values()].some(hasGap)) {
     return "a gap of a handle";
   }
+  if (hasLeftBeforeRevocation(group, settledAt, time, run)) {
+    return "a leave whose ack may have overtaken messages";
+  }
   const loss = run.between("sessionEnd", settledAt, time);
   if (!loss) return undefined;
   if (group.historyMax === 0) return "no history";
@@ -161,6 +164,14 @@ function causeOf(reader, time, run) {
     return "the limit of history";
   }
   return undefined;
+}
+
+/** Returns true if, between two times, a revocation may have followed a leave of the group (rule 4.10). */
+function hasLeftBeforeRevocation(group, from, to, run) {
+  const revocation = run.all("revocation").findLast(({ time }) => time < to);
+  if (!revocation || revocation.time < from) return false;
+  const hasLeft = (reader) => reader.group === group && reader.end[0] < to;
+  return [...run.readers.values()].some(hasLeft);
 }
 
 /** Returns true if, between two times, a session was lost that may have had an unanswered join of the group (rule 2.9). */

@@ -84,6 +84,7 @@ export class Run {
         break;
       case "session":
       case "cut":
+      case "revocation":
       case "sessionEnd":
       case "tombstoneLost":
       case "stop":

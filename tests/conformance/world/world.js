@@ -150,6 +150,7 @@ export class World extends Trial {
 
   async revoke() {
     this.note("the tokens are revoked");
+    this.record({ event: "revocation" });
     if (!this.has("renewal")) {
       // This ends the session that the client has, even if it notices much later, and any that it is opening.
       const { connectionId } = this.application;
