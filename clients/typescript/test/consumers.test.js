@@ -578,6 +578,22 @@ describe("a consumer's gap", CONCURRENT, () => {
     assert.equal(await gapsOfNextRun(consumer), 1);
   });
 
+  test("is not repeated if it was a loss, and the right has come back", async (t) => {
+    const consumer = await afterTwoOrders(t);
+    const { allowed, group } = consumer;
+    // Like a listener that stops the program when it has lost its group.
+    consumer.reload = () => new Promise(() => {});
+    await consumer.allow([consumer.other]);
+    await until("the loss", () => consumer.losses.includes(group));
+    await consumer.stop();
+    consumer.allowed = allowed;
+    consumer.losses = [];
+    await consumer.deploy();
+    await consumer.send(3);
+    await consumer.assertOrders(numbers(3));
+    assert.deepEqual(consumer.losses, []);
+  });
+
   test("is stored before the group's next message is given out", async (t) => {
     const consumer = await afterTwoOrders(t, { prefix: "plain" });
     const { store, group } = consumer;

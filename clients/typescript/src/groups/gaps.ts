@@ -71,8 +71,8 @@ export class Gaps {
     const stored = { refusal };
     const waits = gap.isOfMessages && !this.#isMessagesCalled;
     const untold = this.#untold.get(group);
-    // The listener of a loss reloads nothing, so it can't replace an earlier gap.
-    const isKept = this.#isConsumer && !(refusal && untold?.gap);
+    // A loss needs no reload, and the right may be back by the next run.
+    const isKept = this.#isConsumer && !refusal;
     if (waits || (gap.isOfMessages && isKept)) {
       this.#set(group, { ...untold, gap: stored });
     }
