@@ -127,9 +127,8 @@ class Rest:
         content = body if body is None or isinstance(body, bytes) else to_json(body)
         may_repeat = may_repeat or method in ("GET", "HEAD")
         is_call = retry_seconds is None
-        deadline = time.monotonic() + (
-            self.retry_seconds if retry_seconds is None else retry_seconds
-        )
+        total_seconds = self.retry_seconds if retry_seconds is None else retry_seconds
+        deadline = time.monotonic() + total_seconds
         backoff = BACKOFF_SECONDS_MIN
         is_in_doubt = identity is not None
         while True:
