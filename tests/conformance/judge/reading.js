@@ -166,7 +166,10 @@ function causeOf(reader, time, run) {
   return undefined;
 }
 
-/** Returns true if, between two times, a revocation may have followed a leave of the group (rule 4.10). */
+/**
+ * Returns true if, between two times, a revocation may have followed a leave of the group. The specification then allows
+ * a gap, in the paragraph after rule 4.9.
+ */
 function hasLeftBeforeRevocation(group, from, to, run) {
   const revocation = run.all("revocation").findLast(({ time }) => time < to);
   if (!revocation || revocation.time < from) return false;
