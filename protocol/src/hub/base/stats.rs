@@ -163,11 +163,14 @@ impl Stats {
     }
 
     fn record_joined_pattern(&mut self, body: &Body) {
-        let groups = match body {
-            Body::Session(SessionRecord::Opened(opened)) => &opened.groups,
-            Body::Session(SessionRecord::Joined { groups, .. })
-            | Body::Command(CommandRecord::Added { groups, .. }) => groups,
-            _ => return,
+        let groups = if let Body::Session(SessionRecord::Opened(opened)) = body {
+            &opened.groups
+        } else if let Body::Session(SessionRecord::Joined { groups, .. })
+        | Body::Command(CommandRecord::Added { groups, .. }) = body
+        {
+            groups
+        } else {
+            return;
         };
         if let Some(group) = groups.iter().find(|group| group.looks_like_pattern()) {
             self.joined_pattern = Some(group.clone());
