@@ -11,6 +11,8 @@ use std::time::Duration;
 use anyhow::Result;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 
 use crate::frame::FRAME_BYTES_MAX;
 
@@ -73,6 +75,19 @@ impl Poller {
             is_closed: event.is_read_closed(),
         }));
         Ok(())
+    }
+
+    /// Sleeps until [`Poller::wait`] has a socket to report, or until `timeout`. On Linux, this timeout is exact,
+    /// whereas that of `wait` is rounded up to milliseconds.
+    ///
+    /// # Errors
+    /// The kernel refuses the wait.
+    pub fn sleep(&self, timeout: Duration) -> Result<()> {
+        let sockets = PollFd::new(self.poll.registry(), PollFlags::IN);
+        match poll(&mut [sockets], Some(&Timespec::try_from(timeout)?)) {
+            Ok(_) | Err(Errno::INTR) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Makes the next wait report `socket` again if it is still readable or closed.
@@ -182,6 +197,25 @@ mod tests {
                 Received::Closed => return received,
             }
         }
+    }
+
+    #[test]
+    fn a_sleep_ends_when_a_socket_is_readable_and_leaves_the_socket_to_the_next_wait() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut peer, _) = listener.accept().unwrap();
+        let mut poller = Poller::new().unwrap();
+        poller.add(&socket, 7).unwrap();
+        let mut ready = Vec::new();
+
+        poller.sleep(Duration::from_micros(100)).unwrap();
+        poller.wait(Some(Duration::ZERO), &mut ready).unwrap();
+        assert!(ready.is_empty());
+
+        peer.write_all(b"x").unwrap();
+        poller.sleep(Duration::from_secs(3600)).unwrap();
+        poller.wait(Some(Duration::ZERO), &mut ready).unwrap();
+        assert_eq!(ready[0].token, 7);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail};
 use oncewire_harness::nats::Nats;
 use rustix::process::{Pid, Resource, Signal, getrlimit, kill_process, setrlimit};
 #[cfg(target_os = "linux")]
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity, set_current_timer_slack};
 
 use crate::endpoint::Endpoint;
 use crate::generator::Subject;
@@ -222,16 +222,38 @@ pub fn allow_descriptors(count: u64) -> Result<()> {
 /// # Errors
 /// Fails if the core can't be used, or if `spawn` fails.
 pub fn spawn_on<T>(core: Option<usize>, spawn: impl FnOnce() -> std::io::Result<T>) -> Result<T> {
+    run_on(core, || Ok(spawn()?))
+}
+
+/// Moves the calling thread to `core`, if one is given, for as long as `work` runs.
+///
+/// # Errors
+/// Fails if the core can't be used, or if `work` fails.
+pub fn run_on<T>(core: Option<usize>, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let Some(core) = core else {
-        return Ok(spawn()?);
+        return work();
     };
     #[cfg(target_os = "linux")]
     let own = sched_getaffinity(None)?;
     pin(core)?;
-    let child = spawn();
+    let result = work();
     #[cfg(target_os = "linux")]
     sched_setaffinity(None, &own)?;
-    Ok(child?)
+    result
+}
+
+/// Runs `work` without timer slack. By default, Linux lets each sleep last up to 50 µs longer than was asked.
+/// `work` should start no server, because a child inherits the setting.
+///
+/// # Errors
+/// Fails if `work` does.
+pub fn without_timer_slack<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+    #[cfg(target_os = "linux")]
+    set_current_timer_slack(Some(std::num::NonZeroU64::MIN))?;
+    let result = work();
+    #[cfg(target_os = "linux")]
+    set_current_timer_slack(None)?;
+    result
 }
 
 /// Waits for the connection string on standard output. Later output is discarded, so the server never blocks.

@@ -208,6 +208,11 @@ impl Clients {
         Ok(())
     }
 
+    /// Sleeps until a poll would find a readable socket, or for `timeout`. See [`Poller::sleep`].
+    pub fn sleep(&self, timeout: Duration) -> Result<()> {
+        self.poller.sleep(timeout)
+    }
+
     /// Waits up to `timeout` for readable sockets, reads each once, and calls `each` with every message and
     /// its client's key. Answers pings.
     ///

@@ -250,14 +250,12 @@ impl Fleet {
         self.wait_for("acks", |fleet| fleet.publishing)
     }
 
-    /// Handles incoming messages and runs the clients' timers until `deadline`.
+    /// Handles incoming messages and runs the clients' timers until `deadline`. It sleeps in between, so it can
+    /// share a core with the server.
     pub fn run_until(&mut self, deadline: Instant) -> Result<()> {
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            // Poll timeouts are rounded up to milliseconds, so busy-poll during the last one.
-            self.poll(
-                left.saturating_sub(Duration::from_millis(1))
-                    .min(POLL_TIMEOUT),
-            )?;
+            self.sockets.sleep(left.min(POLL_TIMEOUT))?;
+            self.poll(Duration::ZERO)?;
         }
         Ok(())
     }

@@ -41,8 +41,11 @@ pub struct RunArgs {
     /// Set TCP_QUICKACK on the clients' sockets, so that no server is charged for the clients' TCP acknowledgements.
     #[arg(long)]
     quick_ack: bool,
+    /// Keep the generator on its own core during the paced loads too. By default, it runs those on the server's core.
+    #[arg(long)]
+    separate_cores: bool,
     /// Let the servers and the generator share all cores. A server then starts a worker thread for each.
-    #[arg(long, conflicts_with_all = ["server_core", "generator_core"])]
+    #[arg(long, conflicts_with_all = ["server_core", "generator_core", "separate_cores"])]
     unpinned: bool,
     /// On a virtual machine, repeat a measurement if the host has stolen more than this share of the cores' time.
     #[arg(long, default_value_t = 100.0, value_name = "PERCENT")]
@@ -192,6 +195,11 @@ pub fn run(
     };
     let plan = Plan {
         server_core,
+        paced_core: if args.separate_cores {
+            None
+        } else {
+            server_core
+        },
         window,
         subscribers_max: args.subscribers_max.into(),
         has_quick_acks: args.quick_ack,

@@ -10,11 +10,14 @@ use super::results::{Figure, Outcome};
 use super::server::{Installed, Server, Transport};
 use crate::generator::{Meter, Subject, Window};
 use crate::message::Stamp;
+use crate::process;
 use crate::procfs::resident_bytes;
 use crate::stats::Latency;
 
 /// The most subscribers that a scenario connects. Publishers come on top.
 pub const CLIENTS_MAX: usize = 5_000;
+/// The messages a second of the light paced loads.
+pub const LIGHT_RATE: u32 = 200;
 /// The number of messages that each subscriber misses in the resume scenario.
 const MISSED_MESSAGES: u32 = 100;
 /// The number of messages that are published while the subscribers resume.
@@ -86,6 +89,8 @@ pub enum Scenario {
 pub struct Plan {
     /// `None` lets the server use all cores.
     pub server_core: Option<usize>,
+    /// The core that the generator moves to during a paced load. `None` leaves the generator where it is.
+    pub paced_core: Option<usize>,
     pub window: Window,
     /// Limits the number of subscribers in every scenario.
     pub subscribers_max: usize,
@@ -174,13 +179,11 @@ impl Scenario {
         fleet.connect(subscribers..subscribers + usize::from(shape.groups))?;
         fleet.settle()?;
         // At 200 messages a second, the 99th percentile needs more time.
-        let long_window = Window {
-            measured: 2 * plan.window.measured,
-            ..plan.window
-        };
+        let mut long_plan = plan;
+        long_plan.window.measured *= 2;
         let figures = match self {
-            Self::Paced200 | Self::Latency => paced(&mut fleet, subject, long_window, 200),
-            Self::Paced2000 => paced(&mut fleet, subject, plan.window, 2_000),
+            Self::Paced200 | Self::Latency => paced(&mut fleet, subject, long_plan, LIGHT_RATE),
+            Self::Paced2000 => paced(&mut fleet, subject, plan, 2_000),
             Self::Burst1 | Self::Pairs | Self::Hubs => cpu(&mut fleet, subject, plan.window, 1),
             Self::Burst8 | Self::Large | Self::Tls => cpu(&mut fleet, subject, plan.window, 8),
             Self::Burst64 => cpu(&mut fleet, subject, plan.window, 64),
@@ -240,14 +243,26 @@ fn cpu(
 }
 
 /// Measures CPU time per delivery and latency, while the publishers take turns at `rate` messages a second in all.
-/// Latency counts from the time at which a message is due, to avoid coordinated omission.
 fn paced(
+    fleet: &mut Fleet,
+    subject: &Subject,
+    plan: Plan,
+    rate: u32,
+) -> Result<Vec<(Figure, f64)>> {
+    let first_number = warm_up(fleet, plan.window.warmup)?;
+    let measure = || follow_schedule(fleet, subject, plan.window, rate, first_number);
+    // Some virtual machines pause while two cores and the disk are active, which would count as the server's latency.
+    process::run_on(plan.paced_core, || process::without_timer_slack(measure))
+}
+
+/// Publishes each message when it is due. Latency counts from that time, to avoid coordinated omission.
+fn follow_schedule(
     fleet: &mut Fleet,
     subject: &Subject,
     window: Window,
     rate: u32,
+    first_number: u64,
 ) -> Result<Vec<(Figure, f64)>> {
-    let first_number = warm_up(fleet, window.warmup)?;
     fleet.arrivals = Some(Vec::new());
     let schedule = Schedule {
         start: Instant::now(),
