@@ -2,7 +2,7 @@
 
 use super::ledger::Counts;
 use super::results::{Figure, MEASURED_SECONDS_MIN, ROUNDS_MIN, Results};
-use super::scenario::Scenario;
+use super::scenario::{LIGHT_RATE, Scenario};
 use super::server::Server;
 use crate::markdown::{NOT_MEASURED, Table, integer, number, two_digits, with_range};
 use crate::plot::{self, Bar, BarChart};
@@ -278,7 +278,7 @@ pub fn sync_time(results: &Results) -> String {
         Err(_) => NOT_MEASURED.to_owned(),
     };
     format!(
-        "To survive a power failure, each publish waits for a sync of the disk. Back to back, a sync took {time}."
+        "To survive a power failure, each publish waits for a sync of the disk. At {LIGHT_RATE} syncs a second, a sync took {time}."
     )
 }
 

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -10,7 +11,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use super::results::{Outcome, Results};
-use super::scenario::{CLIENTS_MAX, Plan, Scenario};
+use super::scenario::{CLIENTS_MAX, LIGHT_RATE, Plan, Scenario};
 use super::server::{Installed, Server};
 use crate::compare::{GatewayArgs, RoundsArgs};
 use crate::process::{self, ScratchDirectory};
@@ -234,6 +235,8 @@ fn repeat_until_quiet(
 }
 
 /// Returns the median time that the disk of `directory` takes to sync a small write, in milliseconds.
+///
+/// The syncs come at the pace of the light load, because a sync after a pause can take much longer than one in a row.
 fn sync_ms(directory: &Path) -> Result<f64> {
     let scratch = ScratchDirectory::create(directory, "sync")?;
     let mut file = File::create(scratch.path().join("log"))?;
@@ -241,6 +244,7 @@ fn sync_ms(directory: &Path) -> Result<f64> {
     file.set_len((SYNC_COUNT * SYNC_BYTES) as u64)?;
     let mut times = Vec::new();
     for _ in 0..SYNC_COUNT {
+        thread::sleep(Duration::from_secs(1) / LIGHT_RATE);
         file.write_all(&[1; SYNC_BYTES])?;
         let started_at = Instant::now();
         file.sync_data()?;
