@@ -42,7 +42,7 @@ pub struct RunArgs {
     /// Set TCP_QUICKACK on the clients' sockets, so that no server is charged for the clients' TCP acknowledgements.
     #[arg(long)]
     quick_ack: bool,
-    /// Keep the generator on its own core during the paced loads too. By default, it runs those on the server's core.
+    /// Keep the generator on its own core for the paced pairs too. By default, it runs those on the server's core.
     #[arg(long)]
     separate_cores: bool,
     /// Let the servers and the generator share all cores. A server then starts a worker thread for each.

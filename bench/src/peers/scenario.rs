@@ -89,7 +89,7 @@ pub enum Scenario {
 pub struct Plan {
     /// `None` lets the server use all cores.
     pub server_core: Option<usize>,
-    /// The core that the generator moves to during a paced load. `None` leaves the generator where it is.
+    /// The core that the generator moves to for the paced pairs. `None` leaves the generator where it is.
     pub paced_core: Option<usize>,
     pub window: Window,
     /// Limits the number of subscribers in every scenario.
@@ -182,7 +182,12 @@ impl Scenario {
         let mut long_plan = plan;
         long_plan.window.measured *= 2;
         let figures = match self {
-            Self::Paced200 | Self::Latency => paced(&mut fleet, subject, long_plan, LIGHT_RATE),
+            Self::Paced200 => paced(&mut fleet, subject, long_plan, LIGHT_RATE),
+            Self::Latency => {
+                // Reading a message 200 times takes the generator about as long as sending it takes the server.
+                long_plan.paced_core = None;
+                paced(&mut fleet, subject, long_plan, LIGHT_RATE)
+            }
             Self::Paced2000 => paced(&mut fleet, subject, plan, 2_000),
             Self::Burst1 | Self::Pairs | Self::Hubs => cpu(&mut fleet, subject, plan.window, 1),
             Self::Burst8 | Self::Large | Self::Tls => cpu(&mut fleet, subject, plan.window, 8),
