@@ -399,7 +399,7 @@ impl ConnectTurn {
             let is_crowded = !state.ranking.is_empty();
             state.controller.adapt(&call, is_crowded);
         } else if call.is_slow {
-            state.reserve_limit.lower();
+            state.reserve_limit.lower(1);
         } else {
             state.reserve_limit.raise();
         }

@@ -2,9 +2,11 @@
 //! while the handler is overloaded, and rises again afterwards.
 //!
 //! The algorithm is additive increase and additive decrease (AIAD). Every second useful call raises the limit by one. A call
-//! lowers the limit by one if it times out, or if it is in vain after queueing in the handler while other clients wait. For
-//! example, 30 such calls and 30 useful ones turn 100 into 85. So in an overloaded handler, about two thirds of the calls
-//! are useful.
+//! that times out lowers the limit by one. While clients wait, each slow call in vain lowers the limit by two, once five of
+//! those have come in a row. For example, 20 such calls in a row and then 30 useful ones turn 100 into 85.
+//!
+//! In an overloaded handler, all calls are too slow, so the calls in vain come in a row. If they alternate with useful
+//! calls, then only some users' calls fail or are slow, and a lower limit would not help.
 //!
 //! A useful call never lowers the limit, however slow it is. And as long as 128 calls are enough and none times out, no client
 //! waits, so nothing lowers the limit.
@@ -15,6 +17,9 @@ use std::time::Duration;
 pub(super) const CALLS_MAX: usize = 128;
 /// The lowest value of a [`Limit`].
 pub(super) const CALLS_MIN: usize = 4;
+/// This many calls in a row may be in vain without lowering the limit. So the limit holds as long as about a third of the
+/// calls are useful.
+const IN_VAIN_TOLERATED: usize = 5;
 
 /// How a `connect` call has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +48,8 @@ pub(super) struct Controller {
     /// The shortest time of a slow call. Quick calls are left out, or one quick 401 would make all other calls look as if
     /// they had queued.
     fastest: Duration,
+    /// The number of slow calls in vain since the last useful call.
+    in_vain_in_a_row: usize,
 }
 
 impl Controller {
@@ -50,6 +57,7 @@ impl Controller {
         Self {
             limit: Limit::new(CALLS_MAX),
             fastest: Duration::MAX,
+            in_vain_in_a_row: 0,
         }
     }
 
@@ -64,15 +72,26 @@ impl Controller {
             self.fastest = self.fastest.min(call.duration);
         }
         match call.outcome {
-            CallOutcome::Useful => self.limit.raise(),
-            CallOutcome::InVain if is_crowded && self.has_queued(call) => self.limit.lower(),
-            CallOutcome::InVain => {}
-            CallOutcome::TimedOut => self.limit.lower(),
+            CallOutcome::Useful => {
+                self.in_vain_in_a_row = 0;
+                self.limit.raise();
+            }
+            CallOutcome::InVain => {
+                self.in_vain_in_a_row += 1;
+                let is_overloaded = self.in_vain_in_a_row > IN_VAIN_TOLERATED;
+                if is_crowded && is_overloaded && self.is_handler_to_blame(call) {
+                    self.limit.lower(2);
+                }
+            }
+            CallOutcome::TimedOut => self.limit.lower(1),
         }
     }
 
-    /// Returns true if a queue in the handler may be why a call was in vain, so that fewer calls would help.
-    fn has_queued(&self, call: &EndedCall) -> bool {
+    /// Returns false if the client's wait in the gateway explains why its call was in vain.
+    fn is_handler_to_blame(&self, call: &EndedCall) -> bool {
+        if call.waited < call.duration / 2 {
+            return true;
+        }
         // A client may wait 28 s in the gateway, and then leave during an ordinary call of 7 s.
         if call.waited > 2 * call.duration {
             return false;
@@ -106,8 +125,8 @@ impl Limit {
         self.halves = (self.halves + 1).min(2 * self.calls_max);
     }
 
-    /// Subtracts one call.
-    pub(super) fn lower(&mut self) {
-        self.halves = (self.halves - 2).max(2 * CALLS_MIN);
+    /// Subtracts some calls.
+    pub(super) fn lower(&mut self, calls: usize) {
+        self.halves = self.halves.saturating_sub(2 * calls).max(2 * CALLS_MIN);
     }
 }

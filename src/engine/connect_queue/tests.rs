@@ -43,6 +43,16 @@ struct Handler {
 }
 
 impl Handler {
+    fn new(workers: usize, call_ms: u64, timeout_seconds: u64) -> Arc<Self> {
+        Arc::new(Self {
+            queue: new_queue(),
+            workers: Semaphore::new(workers),
+            call_time: Duration::from_millis(call_ms),
+            timeout: Duration::from_secs(timeout_seconds),
+            calls: AtomicU32::new(0),
+        })
+    }
+
     /// Makes one attempt to get in, and returns whether it succeeded. Dropping the future is the client's leaving.
     async fn attempt(self: &Arc<Self>, account: Account) -> bool {
         let mut turn = self.queue.join(account, ConnectKind::NewSession);
@@ -81,18 +91,22 @@ async fn crowd_in_hubs(
     call_ms: u64,
     (patience_seconds, timeout_seconds): (u64, u64),
 ) -> (u32, u64) {
-    let handler = Arc::new(Handler {
-        queue: new_queue(),
-        workers: Semaphore::new(workers),
-        call_time: Duration::from_millis(call_ms),
-        timeout: Duration::from_secs(timeout_seconds),
-        calls: AtomicU32::new(0),
-    });
+    let handler = Handler::new(workers, call_ms, timeout_seconds);
+    let_in(&handler, clients, hubs, patience_seconds).await
+}
+
+/// Like `crowd_in_hubs`, with a given handler.
+async fn let_in(
+    handler: &Arc<Handler>,
+    clients: u32,
+    hubs: u32,
+    patience_seconds: u64,
+) -> (u32, u64) {
     let patience = Duration::from_secs(patience_seconds);
     let started_at = Instant::now();
     let mut crowd = JoinSet::new();
     for number in 0..clients {
-        let handler = Arc::clone(&handler);
+        let handler = Arc::clone(handler);
         let account = account(&format!("hub{}", number % hubs), &number.to_string());
         crowd.spawn(async move {
             while timeout(patience, handler.attempt(account)).await != Ok(true) {}
@@ -126,6 +140,25 @@ async fn a_crowd_gets_in_even_if_128_calls_outlast_its_patience_or_the_timeout()
         let (calls, _) = crowd(400, workers, call_ms, limits).await;
         assert!(calls <= 2 * 400 + 128, "{workers} {call_ms}: {calls}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_gets_in_even_if_its_clients_give_up_after_four_seconds() {
+    // Many calls are in vain, because the gateway's own queue takes up much of those seconds.
+    let (calls, _) = crowd(400, 1, 200, (4, 100)).await;
+    assert!(calls <= 10 * 400, "{calls}");
+}
+
+/// No call is quick enough to show what the handler can do. The same holds for a handler whose calls share one core.
+#[tokio::test(start_paused = true)]
+async fn a_crowd_gets_in_even_if_the_handler_stalls_before_its_first_answer() {
+    let handler = Handler::new(0, 200, 100);
+    let stall = async {
+        sleep(Duration::from_secs(40)).await;
+        handler.workers.add_permits(1);
+    };
+    let ((calls, _), ()) = tokio::join!(let_in(&handler, 400, 1, 10), stall);
+    assert!(calls <= 3 * 400, "{calls}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,8 +236,7 @@ async fn an_overloaded_handler_gets_fewer_calls_if_it_answers_the_first_calls_la
         sleep(Duration::from_millis(250)).await;
         turn.finish(InVain);
     }
-    // The fastest slow call took 3 s, and all but the first 18 calls took over 4.5 s.
-    assert_eq!(queue.state.lock().limit(), 18);
+    assert_eq!(queue.state.lock().limit(), CALLS_MIN);
 }
 
 #[tokio::test(start_paused = true)]
@@ -262,13 +294,7 @@ async fn the_reserve_opens_when_calls_are_slow_and_gives_each_new_hub_one_turn()
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_handler_with_enough_workers_keeps_its_limit_after_a_quick_answer() {
-    let handler = Arc::new(Handler {
-        queue: new_queue(),
-        workers: Semaphore::new(CALLS_MAX),
-        call_time: Duration::from_secs(7),
-        timeout: Duration::from_secs(100),
-        calls: AtomicU32::new(0),
-    });
+    let handler = Handler::new(CALLS_MAX, 7000, 100);
     let join = |user| {
         handler
             .queue

@@ -280,6 +280,53 @@ async fn slow_failures_and_impatient_clients_keep_nobody_else_out() {
     }
 }
 
+/// For example, the database of a quarter of the users is down.
+#[tokio::test(start_paused = true)]
+async fn the_slow_failures_of_some_users_keep_out_no_others_after_a_burst() {
+    let random = &mut StdRng::seed_from_u64(0);
+    let queue = new_queue();
+    let started_at = Instant::now();
+    let burst = [0; 600].into_iter();
+    let mut attempts = JoinSet::new();
+    for (number, arrival_ms) in burst.chain((0..180_000).step_by(60)).enumerate() {
+        let is_failing = random.random_bool(0.25);
+        let call_ms = match number {
+            _ if is_failing => 5000,
+            0..10 => 3100,
+            _ => 1000,
+        };
+        let client = Client {
+            account: account("chat", &number.to_string()),
+            kind: ConnectKind::NewSession,
+            arrival: started_at + Duration::from_millis(arrival_ms),
+            call_time: Duration::from_millis(call_ms),
+            is_failing,
+            is_impatient: false,
+        };
+        let must_get_in = !is_failing && arrival_ms >= 120_000;
+        let attempt = client.attempt(Arc::clone(&queue));
+        attempts.spawn(async move { attempt.await.is_none() && must_get_in });
+    }
+    let kept_out = attempts.join_all().await;
+    assert_eq!(kept_out.into_iter().filter(|is_out| *is_out).count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_is_often_too_slow_at_any_load_recovers_from_a_burst() {
+    // Renewals give up after 10 s, so 40 % of these calls are useful.
+    let mut hubs = [
+        Hub::crowd(0, 300, 0),
+        Hub::steady(0..120, 8, 0),
+        Hub::steady(120..180, 8, 0),
+    ];
+    for hub in &mut hubs {
+        hub.call_ms = 2000..22_000;
+        hub.renewal_share = 1.0;
+    }
+    let outcomes = outcomes_of(&hubs).await;
+    assert!(outcomes[2].admitted > 8 * 60 / 3, "{outcomes:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn forty_hanging_hubs_keep_out_no_other_hub() {
     let hanging = |second| Hub {
