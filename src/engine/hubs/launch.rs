@@ -11,12 +11,13 @@ use oncewire_protocol::session::{Account, HubId};
 use oncewire_protocol::wire::HubName;
 
 use super::replay_limit::ReplayPermit;
+use super::restore::{fill_outboxes, read_checkpoints};
 use crate::engine::cluster::Node;
 use crate::engine::erasure::test_pass_times;
 use crate::engine::handle::HandleState;
 use crate::engine::scanner::Scanner;
 use crate::engine::task::{HubMessage, HubTask, SpawnedTask, StartEvent};
-use crate::engine::{Engine, FatalError, HubClock, HubHandle, HubUnavailable, hub_config, restore};
+use crate::engine::{Engine, FatalError, HubClock, HubHandle, HubUnavailable, hub_config};
 use crate::store::{Log, StoreError, StoreErrorCause};
 
 /// The maximum number of attempts to restore and fold a shared log. The hub's leader may replace the
@@ -145,21 +146,24 @@ impl Engine {
             space: self.space_of(&**log),
             ..hub_config(&self.0.config, name)
         };
-        let restored = restore(log, &config, boot, &budget, limits, &self.0.restore_pool).await?;
-        let from = match restored.applied {
-            Some(applied) => Offset(applied.0 + 1),
-            // Don't start at the oldest remaining record. If the log was trimmed and its checkpoints are lost,
-            // the read must fail instead of building an incomplete state.
-            None if log.is_persistent() => Offset(0),
-            None => log.bounds().await?.first,
-        };
+        let pool = &self.0.restore_pool;
+        let resolver = read_checkpoints(log, &config, boot, &budget, pool).await?;
         // Not earlier: hubs with a long retained log and little to replay would read their checkpoints one after the other.
+        // Not later: the outboxes' messages may need as much memory as the rest of the replay.
         let permit = match permit {
             Some(permit) => permit,
             None => {
                 let log_bytes = log.stored_bytes().await?;
                 permit.insert(self.0.replay_limit.acquire(name, log_bytes).await)
             }
+        };
+        let restored = fill_outboxes(log, resolver, limits, pool).await?;
+        let from = match restored.applied {
+            Some(applied) => Offset(applied.0 + 1),
+            // Don't start at the oldest remaining record. If the log was trimmed and its checkpoints are lost,
+            // the read must fail instead of building an incomplete state.
+            None if log.is_persistent() => Offset(0),
+            None => log.bounds().await?.first,
         };
         let end = log.fetch_end().await?;
         let mut task = HubTask::spawn(self, name, log, clock, restored, from..end);

@@ -26,6 +26,18 @@ pub async fn restore(
     limits: CheckpointConfig,
     pool: &BlockingPool,
 ) -> Result<RestoredHub, HubUnavailable> {
+    let resolver = read_checkpoints(log, config, boot, budget, pool).await?;
+    fill_outboxes(log, resolver, limits, pool).await
+}
+
+/// The first step of [`restore`], which reads nothing from the log's records.
+pub async fn read_checkpoints(
+    log: &dyn LogReader,
+    config: &HubConfig,
+    boot: BootId,
+    budget: &Arc<MemoryBudget>,
+    pool: &BlockingPool,
+) -> Result<MessageResolver, HubUnavailable> {
     let mut loader = CheckpointLoader::default();
     let mut checkpoints = log.checkpoints();
     while let Some(batch) = checkpoints.next().await {
@@ -36,10 +48,19 @@ pub async fn restore(
     let config = config.clone();
     let budget = Arc::clone(budget);
     let end = log.end_offset().await?;
-    let mut resolver = run_blocking(pool, move || {
+    run_blocking(pool, move || {
         loader.into_resolver(&config, boot, &budget, end)
     })
-    .await?;
+    .await
+}
+
+/// The second step of [`restore`], which reads the outboxes' messages from the log.
+pub async fn fill_outboxes(
+    log: &dyn LogReader,
+    mut resolver: MessageResolver,
+    limits: CheckpointConfig,
+    pool: &BlockingPool,
+) -> Result<RestoredHub, HubUnavailable> {
     read_missing_messages(log, &mut resolver).await?;
     run_blocking(pool, move || resolver.finish(limits)).await
 }

@@ -4,7 +4,7 @@ use oncewire_protocol::log::WebhookRecord;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::store::CheckpointStream;
+use crate::store::{CheckpointChange, CheckpointStream};
 
 /// The size of each stored record, in bytes.
 const RECORD_BYTES: usize = 100_000;
@@ -45,6 +45,31 @@ impl SlowStore {
             log.append(records).await.unwrap();
             self.hubs.push(hub);
         }
+    }
+
+    /// Copies the records and the checkpoints of `source` into the empty log of `hub`.
+    async fn copy(&self, source: &Arc<dyn Log>, hub: &str) {
+        let log = self.inner.open(&named(hub)).await.unwrap();
+        let end = source.fetch_end().await.unwrap();
+        let mut runs = source.tail(Offset(0));
+        while log.fetch_end().await.unwrap() < end {
+            let run = runs.next().await.unwrap().unwrap();
+            let records = run.into_iter().map(|(_, record)| record);
+            log.append(records.collect()).await.unwrap();
+        }
+        let mut changes = Vec::new();
+        let mut batches = source.load_checkpoints("");
+        while let Some(batch) = batches.next().await {
+            for (key, checkpoint) in batch.unwrap() {
+                changes.push(CheckpointChange::Save {
+                    key,
+                    covered_offset: checkpoint.covered_offset,
+                    bytes: checkpoint.bytes,
+                });
+            }
+        }
+        assert!(!changes.is_empty());
+        log.checkpoint(end, changes).await.unwrap();
     }
 
     /// Begins to start the hubs, in the order in which they were added, with the memory of a container of 256 MiB.
@@ -180,6 +205,30 @@ async fn hubs_with_large_logs_read_their_checkpoints_together() {
     let _started = store.start().await;
     sleep(STEP).await;
     assert_eq!(store.starts.lock().restored.len(), 3);
+}
+
+/// A checkpoint has only the offsets of the messages in its outboxes, so a hub reads those messages from its log.
+#[tokio::test]
+async fn hubs_with_large_logs_fill_their_outboxes_one_at_a_time() {
+    let directory = tempfile::TempDir::new().unwrap();
+    let disk = Arc::new(restart::store(directory.path()).await);
+    let engine = Engine::new(Arc::default(), disk, BootId(1));
+    let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    let member = open(&hub, "member", &["room"]).await;
+    submit(&member, publish("never acknowledged", 1)).await;
+    receive(&member, 2).await;
+    drop((member, hub));
+    engine.close().await.unwrap();
+    drop(engine);
+
+    let disk = restart::store(directory.path()).await;
+    let source = disk.open(&hub_name()).await.unwrap();
+    let mut store = SlowStore::default();
+    store.copy(&source, "large0").await;
+    store.copy(&source, "large1").await;
+    store.add("large", 2, 200).await;
+    tokio::time::pause();
+    assert_eq!(store.peak_of_start().await, 1);
 }
 
 #[tokio::test(start_paused = true)]
