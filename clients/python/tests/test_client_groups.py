@@ -161,6 +161,20 @@ def test_a_rewind_that_may_not_reach_back_to_its_unanswered_join_is_a_gap(
     assert script.received() == expected
 
 
+@pytest.mark.parametrize("rewind", ["1", "5s"])
+def test_a_rewind_whose_ack_is_lost_with_the_socket_may_fall_short_too(script, rewind):
+    script.groups.open("a", rewind, None)
+    script.request()
+    script.groups.on_socket_end(is_for_bad_frame=False)
+    script.groups.on_attached(["a"], [], [])
+    request = script.request()
+    # The first join has rewound 9, and then 12 and 13 have come live.
+    script.send(9, 12, 13)
+    script.ack(request, 14, rewound=1, rewoundAfter=3)
+    script.send(13, 15)
+    assert script.received() == ["gap", 13, 15]
+
+
 @pytest.mark.parametrize("is_sent", [False, True])
 def test_a_join_that_has_had_no_effect_is_no_gap(script, is_sent):
     script.groups.open("a", None, None)

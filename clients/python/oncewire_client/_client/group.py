@@ -184,10 +184,12 @@ class Group:
             self.place = self.joined_at
 
     def _falls_short(self, ack: Frame) -> bool:
-        """True if the rewind may not reach back to its first try, in a lost session.
+        """True if the rewind may not reach back to its first try, whose ack was lost.
         The last 20 messages do if there are only 19. A position always does.
         """
-        if not self.has_lost_rewind or not self.rewind:
+        # With a place, `_begin_rewind` continues from there after a short rewind.
+        has_dropped = self.unanswered_joins > 0 and self.start is None
+        if not self.rewind or not (self.has_lost_rewind or has_dropped):
             return False
         if self.rewind.isdigit():
             rewound: int = ack.get("rewound", 0)
