@@ -175,6 +175,16 @@ def test_a_rewind_whose_ack_is_lost_with_the_socket_may_fall_short_too(script, r
     assert script.received() == ["gap", 13, 15]
 
 
+def test_a_first_readers_rewind_asks_about_the_time_between_two_sessions(script):
+    script.connect(10, ["a"])
+    script.send(11)
+    script.groups.on_session_lost(None)
+    script.groups.open("a", "1", None)
+    script.connect(20, ["a"])
+    # The ack is then incomplete if history lacks a send since 11, such as a filtered one.
+    assert script.request()["rewind"] == f"1~{EPOCH}.11.0"
+
+
 @pytest.mark.parametrize("is_sent", [False, True])
 def test_a_join_that_has_had_no_effect_is_no_gap(script, is_sent):
     script.groups.open("a", None, None)

@@ -119,13 +119,13 @@ class Group:
         return self.state is State.LEFT or self.will_continue(is_named)
 
     def continuation(self) -> str:
-        """Returns the rewind from `start`. After its `~` comes the position up to which
-        gaps have been reported.
+        """Returns the reader's `rewind`, or else the rewind from `start`. After its `~`
+        comes the position up to which gaps have been reported.
         """
         seen = self.start
         if self.place and self.joined_at and self.place.epoch == self.joined_at.epoch:
             seen = max(self.place, self.joined_at)
-        return f"{self.start}~{seen}"
+        return f"{self.rewind or self.start}~{seen}"
 
     def on_session_lost(self) -> None:
         self.interrupt()

@@ -238,7 +238,7 @@ class Groups:
         if group.rewind and _is_position(group.rewind):
             # The gateway refuses a position that is too old, except in a continuation.
             return f"{group.rewind}~{group.rewind}"
-        if group.will_continue(is_named) and not group.rewind:
+        if group.will_continue(is_named):
             return group.continuation()
         if is_named or group.name in self._members or group.state is State.LEFT:
             # As a continuation, the join of a named group needs no role. Its ack also
