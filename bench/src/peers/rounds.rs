@@ -236,7 +236,8 @@ fn repeat_until_quiet(
 
 /// Returns the median time that the disk of `directory` takes to sync a small write, in milliseconds.
 ///
-/// The syncs come at the pace of the light load, because a sync after a pause can take much longer than one in a row.
+/// The syncs come at the pace of the light load, because a sync takes much longer after a pause than directly
+/// after another sync.
 fn sync_ms(directory: &Path) -> Result<f64> {
     let scratch = ScratchDirectory::create(directory, "sync")?;
     let mut file = File::create(scratch.path().join("log"))?;
