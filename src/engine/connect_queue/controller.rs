@@ -2,8 +2,9 @@
 //! while the handler is overloaded, and rises again afterwards.
 //!
 //! The algorithm is additive increase and additive decrease (AIAD). Every second useful call raises the limit by one. A call
-//! that times out lowers the limit by one. While clients wait, each slow call in vain lowers the limit by two, once five of
-//! those have come in a row. For example, 20 such calls in a row and then 30 useful ones turn 100 into 85.
+//! that times out lowers the limit by one. While clients wait, a slow call in vain lowers the limit by two, if five others
+//! have come in a row before it, and its client's wait in the gateway does not explain it. For example, 20 such calls in a
+//! row and then 30 useful ones turn 100 into 85.
 //!
 //! In an overloaded handler, all calls are too slow, so the calls in vain come in a row. If they alternate with useful
 //! calls, then only some users' calls fail or are slow, and a lower limit would not help.

@@ -187,7 +187,7 @@ class Group:
         """True if the rewind may not reach back to its first try, whose ack was lost.
         The last 20 messages do if there are only 19. A position always does.
         """
-        # With a place, `_begin_rewind` continues from there after a short rewind.
+        # If `start` is set, `_begin_rewind` catches up from there after a short rewind.
         has_dropped = self.unanswered_joins > 0 and self.start is None
         if not self.rewind or not (self.has_lost_rewind or has_dropped):
             return False
