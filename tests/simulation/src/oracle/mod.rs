@@ -56,6 +56,8 @@ pub struct Oracle {
     pub deletions: BTreeMap<GroupName, Offset>,
     /// The offset of the last record that has emptied the hub.
     pub emptied_at: Option<Offset>,
+    /// The offsets of all such records, in order.
+    emptyings: Vec<Offset>,
     pub subscriptions: Subscriptions,
     pub streams: Streams,
     pub presence: Presence,
@@ -423,6 +425,12 @@ impl Oracle {
         Ok(self.message_ids.insert(checked, rules, self.time))
     }
 
+    /// Returns how often the hub had been emptied when a session opened.
+    pub fn emptyings_before(&self, id: &ConnectionId) -> usize {
+        let opened_at = self.sessions.get(id).map(|session| session.opened_at);
+        self.emptyings.partition_point(|at| Some(*at) < opened_at)
+    }
+
     /// Returns true if the record passes on what a session has done that had opened before the hub was last emptied. Unlike
     /// the fold, this goes by the sessions, and not by the record's key.
     fn is_from_emptied_session(&self, record: &Record) -> bool {
@@ -700,6 +708,7 @@ impl Oracle {
     /// Applies the record at `offset`, which empties the hub. `Subscriptions::apply` does its own part.
     fn empty(&mut self, offset: Offset) {
         self.emptied_at = Some(offset);
+        self.emptyings.push(offset);
         for session in self.sessions.values_mut() {
             session.set_holder(offset, None);
         }

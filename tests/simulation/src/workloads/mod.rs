@@ -347,9 +347,7 @@ impl WorkloadClient {
             }) => {
                 if link.check_message(world, id, &message)? {
                     workload.on_new_message(&message);
-                    if let Some(reader) = link.session_id()
-                        && let Some(event) = writer::streamed_event(reader, &message)
-                    {
+                    if let Some(event) = writer::streamed_event(link, world, &message) {
                         world.record(event);
                     }
                 }

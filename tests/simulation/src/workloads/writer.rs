@@ -492,8 +492,13 @@ pub fn cancel_stream(link: &Link, world: &mut World) {
 }
 
 /// Returns the checker's event for a message of a writer's stream.
-pub fn streamed_event(reader: &ConnectionId, message: &Message) -> Option<Event> {
+///
+/// Emptying a hub frees the ids of its streams. So a request that a frozen gateway stores afterwards starts another
+/// stream, although it has the same marker. Only the sessions that open after the emptying can read that stream.
+pub fn streamed_event(link: &Link, world: &World, message: &Message) -> Option<Event> {
+    let reader = link.session_id()?;
     let part = message.stream()?;
+    let emptyings = world.hubs[link.hub].oracle.emptyings_before(reader);
     let marker = |key| message.metadata.get_ignoring_case(key).map(str::to_owned);
     let text = String::from_utf8_lossy(&message.payload.bytes).into_owned();
     let end = match part.error {
@@ -502,7 +507,7 @@ pub fn streamed_event(reader: &ConnectionId, message: &Message) -> Option<Event>
     };
     Some(Event::Streamed(Streamed {
         connection: reader.to_string(),
-        stream: marker(STREAM_KEY)?,
+        stream: format!("{}.{emptyings}", marker(STREAM_KEY)?),
         job: marker(JOB_KEY),
         number: part.number,
         parts: (part.parts > 1).then_some(part.parts.into()),
