@@ -577,3 +577,52 @@ describe("acks that overtake a closed handle's message", CONCURRENT, () => {
     }
   }
 });
+
+describe("a join that the client has to repeat", CONCURRENT, () => {
+  /** Starts with the messages 1 and 2 in history. */
+  async function start(t) {
+    const scene = await Scene.start(t, "kept", (user) => ({ user }));
+    await scene.send(1, 2);
+    return scene;
+  }
+
+  async function assertRewoundOnce(scene) {
+    assert.deepEqual(await scene.logUpTo(3), ["gap", 1, 2, 3]);
+  }
+
+  test("rewinds once, if the leave before it was refused for now", async (t) => {
+    const scene = await start(t);
+    const refusal = scene.refuseNext("leaveGroup");
+    const left = scene.client.leave(scene.group);
+    const { ready } = READERS["messages()"](scene, { rewind: 2 });
+    await within("the outcomes", Promise.all([refusal, left, ready]));
+    await assertRewoundOnce(scene);
+  });
+
+  test("rewinds once, if that refusal was lost with the socket", async (t) => {
+    const scene = await start(t);
+    const lostAcks = scene.loseFrames();
+    const held = scene.holdRequests();
+    const left = scene.client.leave(scene.group);
+    const { ready } = READERS["messages()"](scene, { rewind: 2 });
+    await until("the requests", () => held.length === 2);
+    held[1]();
+    await lostAcks(1);
+    scene.reconnect();
+    await within("the outcomes", Promise.all([left, ready]));
+    await assertRewoundOnce(scene);
+  });
+
+  test("rewinds once, if the server has undone it before its lost ack", async (t) => {
+    const scene = await start(t);
+    const lostAcks = scene.loseFrames();
+    const { ready } = READERS["messages()"](scene, { rewind: 2 });
+    await lostAcks(1);
+    const { connectionId } = scene.client;
+    const path = `groups/${scene.group}/connections/${connectionId}`;
+    await hub.request("DELETE", path);
+    scene.reconnect();
+    await within("the join", ready);
+    await assertRewoundOnce(scene);
+  });
+});

@@ -66,6 +66,11 @@ export function optionsOf({
   return frame.type === "joinGroup" ? frame : {};
 }
 
+/** True for a repeated join whose first try may have brought its rewind already. */
+export function rewindsAgain(join: Request): boolean {
+  return join.wasUndone === true && optionsOf(join).rewind !== undefined;
+}
+
 /**
  * True if the rewind of an interrupted join may not reach back to its first try.
  * The last 20 messages do if there are only 19. A position always does.

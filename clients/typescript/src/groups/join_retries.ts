@@ -49,7 +49,6 @@ export class JoinRetries {
     // It took effect on an earlier socket. A renewal has undone it since, or the
     // retry of an earlier request whose refusal was lost with that socket.
     if (response.duplicate && this.#renewal.isMember(frame.group) === !isJoin) {
-      request.wasUndone = true;
       this.#requests.repeat(request);
       return true;
     }

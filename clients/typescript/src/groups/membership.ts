@@ -18,7 +18,7 @@ import type {
 import { ConsumedGroup, type Consumer } from "./consumer.js";
 import type { DueGap, Gaps } from "./gaps.js";
 import type { Inbox } from "./inbox.js";
-import { fallsShort, joinFrame, optionsOf } from "./join.js";
+import { fallsShort, joinFrame, optionsOf, rewindsAgain } from "./join.js";
 import { PendingGap } from "./pending_gap.js";
 import {
   awaitsContinuation,
@@ -309,8 +309,10 @@ export class Membership {
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.openMessages();
-    // The session's earlier messages were meant for handles.
-    if (this.#joinedFor === "handles" && !this.isNamed && !reader.place) {
+    // The messages before this ack were meant for handles, or belong to the rewind
+    // of this join's first try.
+    const isLate = this.#joinedFor === "handles" || rewindsAgain(request);
+    if (isLate && !this.isNamed && !reader.place) {
       reader.startAtJoin(response, optionsOf(request).rewind);
     }
     if (!this.consumed.isBarred) this.#onAccepted(request, response, reader);

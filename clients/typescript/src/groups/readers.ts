@@ -3,7 +3,7 @@ import { ClosedError } from "../base/errors.js";
 import { type Request, wasSentBefore } from "../requests/request.js";
 import type { Requests } from "../requests/requests.js";
 import type { MessageFrame } from "../wire/frames.js";
-import { optionsOf } from "./join.js";
+import { optionsOf, rewindsAgain } from "./join.js";
 import { type Listener, Reader, type ReaderKind } from "./reader.js";
 
 export class Readers {
@@ -88,15 +88,16 @@ export class Readers {
   /** Whether a message must wait for the ack of a join. */
   awaitsAck({ revision }: MessageFrame): boolean {
     if (revision !== undefined && this.#isBeforeContinuations) return false;
-    for (const [{ copies, isRejoin }, reader] of this.joins) {
-      const isSent = copies > 0;
+    for (const [join, reader] of this.joins) {
+      // The first try's rewind must wait too, or the reader would get it twice.
+      const isSent = join.copies > 0 || rewindsAgain(join);
       if (revision !== undefined) {
         // The ack tells whether a kept message is part of a rewind, and whose.
         if (isSent) return true;
       } else if (reader?.awaitsRewind) {
         // The reader skips any other message only if it precedes a rewind. The
         // ack tells whether there is one.
-        if (isSent || isRejoin) return true;
+        if (isSent || join.isRejoin) return true;
       }
     }
     return false;

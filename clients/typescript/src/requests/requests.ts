@@ -339,6 +339,7 @@ export class Requests {
   /** Sends a request again as a new one, unless it has ended. */
   repeat(request: Request): void {
     if (!this.#remove(request)) return;
+    if (request.copies > 0) request.wasUndone = true;
     request.copies = 0;
     this.#admit(request);
   }
