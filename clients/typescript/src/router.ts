@@ -102,7 +102,7 @@ export class Router {
         lastWaiting?.sequenceId ?? inbox.receivedId,
       );
     }
-    groups.onOutcome(request, response);
+    groups.onOutcome(request, response, this.#waiting.length > 0);
     streams.onOutcome(request, response);
   }
 

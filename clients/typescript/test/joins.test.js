@@ -578,6 +578,124 @@ describe("acks that overtake a closed handle's message", CONCURRENT, () => {
   }
 });
 
+describe("acks that overtake a message from before a leave", CONCURRENT, () => {
+  /** Leaves while `stale` waits in the outbox. By R16, a suspended session's socket gets acks but no messages. */
+  async function leaveBefore(scene, stale, leave) {
+    scene.relay.down = (frame) => frame.type !== "message" && frame;
+    await stale();
+    await leave();
+    await until("the leave", async () => !(await scene.isMember()));
+    await scene.idle();
+    await scene.send("missed");
+  }
+
+  async function assertNoSilentHole(scene) {
+    const log = await scene.logUpTo("next");
+    assert.ok(!log.includes("stale") || log.includes("gap"), String(log));
+  }
+
+  for (const [who, join] of Object.entries(READERS)) {
+    test(`hide no gap from ${who}, if the message waits for another group's join`, async (t) => {
+      const scene = await Scene.start(t, "plain");
+      const { client, relay, group } = scene;
+      const other = `kept.other.${group}`;
+      const handle = client.group(group);
+      await within("the join", handle.ready);
+      await within("the other join", client.group(other).ready);
+      const stale = async () => {
+        await hub.publish(other, { json: 0 });
+        await scene.send("stale");
+      };
+      await leaveBefore(scene, stale, () => handle.close());
+      const held = scene.holdRequests();
+      const { ready } = join(scene);
+      await until("the join", () => held.length === 1);
+      client.group(other);
+      await until("the other join", () => held.length === 2);
+      relay.mend();
+      relay.cut(4001);
+      await within("the join", ready);
+      await assertNoSilentHole(scene);
+    });
+  }
+
+  test("hide no gap from a handle that is opened between two such messages", async (t) => {
+    const scene = await Scene.start(t, "plain");
+    const { client, relay, group } = scene;
+    const handle = client.group(group);
+    await within("the join", handle.ready);
+    const stale = () => scene.send("first", "stale");
+    await leaveBefore(scene, stale, () => handle.close());
+    const slow = [];
+    relay.down = (frame, pass) => {
+      if (slow.length === 0 && frame.data !== "stale") return frame;
+      slow.push(() => pass(frame));
+    };
+    relay.cut(4001);
+    await until("the first message", () => client.frames("message").length);
+    await until("the second message", () => slow.length);
+    const { ready } = READERS["a handle"](scene);
+    for (const pass of slow) pass();
+    relay.mend();
+    await within("the join", ready);
+    await assertNoSilentHole(scene);
+  });
+
+  test("hide no gap from a handle, while a closed handle's join is unanswered", async (t) => {
+    const scene = await Scene.start(t, "plain");
+    const { client, relay, group } = scene;
+    const handle = client.group(group);
+    await within("the join", handle.ready);
+    const stale = () => scene.send("stale");
+    await leaveBefore(scene, stale, () => handle.close());
+    await within("the join", READERS["a handle"](scene).ready);
+    const held = scene.holdRequests();
+    const third = client.group(group);
+    third.ready.catch(() => {});
+    await until("the third join", () => held.length === 1);
+    third.close();
+    relay.mend();
+    relay.cut(4001);
+    await scene.idle();
+    await assertNoSilentHole(scene);
+  });
+
+  for (const who of ["the previous page", "the next page"]) {
+    test(`hide no gap after a reload, if ${who} joins`, async (t) => {
+      const scene = await Scene.start(t, "plain");
+      const { client, relay, group } = scene;
+      await within("the join", client.join(group));
+      const stale = () => scene.send("stale");
+      await leaveBefore(scene, stale, () => client.leave(group));
+      const joinsBefore = who === "the previous page";
+      if (joinsBefore) await within("the join", client.join(group));
+      relay.refusal = "reset";
+      relay.cut(4001);
+      await until("the close", () => client.events.disconnected.length > 0);
+      await client.suspend();
+      relay.mend();
+      await scene.connect();
+      void scene.read();
+      if (!joinsBefore) await within("the join", scene.client.join(group));
+      await assertNoSilentHole(scene);
+    });
+  }
+
+  test("are no gap for a later handle, if no message was overtaken", async (t) => {
+    const scene = await Scene.start(t, "plain");
+    const handle = scene.client.group(scene.group);
+    await within("the join", handle.ready);
+    const nothing = () => {};
+    await leaveBefore(scene, nothing, () => handle.close());
+    scene.relay.refusal = "reset";
+    scene.relay.cut(4001);
+    await until("the next attempt", () => scene.relay.refused > 0);
+    scene.relay.mend();
+    await within("the join", READERS["a handle"](scene).ready);
+    assert.deepEqual(await scene.logUpTo("next"), ["next"]);
+  });
+});
+
 describe("a join that the client has to repeat", CONCURRENT, () => {
   /** Starts with the messages 1 and 2 in history. */
   async function start(t) {

@@ -30,6 +30,7 @@ import { parsePosition, type Place, type Position } from "./place.js";
 import { type Listener, Reader } from "./reader.js";
 
 const START_KEY = "start";
+const OVERTAKEN_KEY = "overtaken";
 
 /** Controls a reader that `Groups.open` has added. */
 export interface Handle {
@@ -59,7 +60,7 @@ export class Groups {
    * Such a message can be routed later, if it waits for the ack of a join.
    */
   readonly #leftAfter = new Map<string, { leave: Request; id: number }>();
-  /** See `onTokenRefused`. A group's next message or join takes it out. */
+  /** See `onTokenRefused`. A group stays until the ack of a later join or leave. */
   readonly #overtaken = new Set<string>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
   /**
@@ -117,6 +118,9 @@ export class Groups {
       this.#membership(join.frame.group).readers.joins.set(join, undefined);
     }
     this.#start = stored.get(START_KEY);
+    for (const name of stored.get<string[]>(OVERTAKEN_KEY) ?? []) {
+      this.#overtaken.add(name);
+    }
     this.#runPostponed();
   }
 
@@ -236,28 +240,32 @@ export class Groups {
     const left = this.#leftAfter.get(group);
     const leave = left && sequenceId <= left.id ? left.leave : undefined;
     const position = this.positionOf(frame);
-    const mayPrecedeLeave = this.#overtaken.delete(group);
     // Without history, a group that nobody has joined needs no reader.
-    const needsReader = position || leave || mayPrecedeLeave;
+    const needsReader = position || leave || this.#overtaken.has(group);
     if (!needsReader && !this.#memberships.has(group)) {
       return messages.onMessage(frame, bytes);
     }
-    const arrival = { frame, bytes, position, leave, mayPrecedeLeave };
-    this.#membership(group).deliver(arrival);
+    this.#membership(group).deliver({ frame, bytes, position, leave });
   }
 
-  onOutcome(request: Request, response: Response): void {
+  /** With `hasBacklog`, messages from before the response have yet to be routed. */
+  onOutcome(request: Request, response: Response, hasBacklog: boolean): void {
     const { frame } = request;
     if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
     const membership = this.#memberships.get(frame.group);
     if (!membership) return;
     if (frame.type === "leaveGroup") {
-      membership.onLeaveOutcome(request, response);
-    } else {
-      this.#overtaken.delete(frame.group);
-      membership.onJoinOutcome(request, response);
-      this.#leaveUnreadSoon();
+      return membership.onLeaveOutcome(request, response);
     }
+    if (!response.error && this.#overtaken.has(frame.group)) {
+      membership.onJoinAfterOvertakenLeave(request, hasBacklog);
+      // This ack has come behind all messages from before the leave.
+      const isLastJoin = membership.readers.joins.size <= 1;
+      if (isLastJoin && !hasBacklog) this.#overtaken.delete(frame.group);
+      this.#storeOvertaken();
+    }
+    membership.onJoinOutcome(request, response);
+    this.#leaveUnreadSoon();
   }
 
   /** The ack of a leave has arrived behind the message `receivedId`. */
@@ -269,16 +277,22 @@ export class Groups {
       if (id <= storedId) this.#leftAfter.delete(other);
     }
     this.#leftAfter.set(name, { leave, id: receivedId });
+    if (this.#overtaken.delete(name)) this.#storeOvertaken();
   }
 
   /**
    * Only before such a close do acks overtake messages (R16). So unless a message
    * has followed a leave's ack, the next socket may bring some from before it.
+   * A reader that gets one misses what was sent between the leave and its join.
    */
   onTokenRefused(): void {
     for (const [name, { id }] of this.#leftAfter) {
-      if (id >= this.#context.inbox.receivedId) this.#overtaken.add(name);
+      if (id < this.#context.inbox.receivedId) continue;
+      if (this.#overtaken.has(name)) continue;
+      this.#overtaken.add(name);
+      this.#memberships.get(name)?.onLeaveOvertaken();
     }
+    this.#storeOvertaken();
   }
 
   /** See `Membership.needsNoRight`. */
@@ -320,6 +334,7 @@ export class Groups {
     }
     this.#leftAfter.clear();
     this.#overtaken.clear();
+    this.#storeOvertaken();
   }
 
   /** Continues the groups of a lost session, and starts the named ones. */
@@ -366,6 +381,8 @@ export class Groups {
   clear(): void {
     for (const membership of this.#memberships.values()) membership.clear();
     this.gaps.clear();
+    this.#overtaken.clear();
+    this.#storeOvertaken();
   }
 
   /**
@@ -423,6 +440,11 @@ export class Groups {
         membership.leaveIfUnread();
       }
     });
+  }
+
+  #storeOvertaken(): void {
+    const names = this.#overtaken.size > 0 ? [...this.#overtaken] : undefined;
+    this.#context.journal.set(OVERTAKEN_KEY, names);
   }
 
   #setStart(start: Position | undefined): void {

@@ -215,11 +215,6 @@ export class Membership {
     const readers = this.readers.all.filter((reader) =>
       reader.accept(arrival, rewind),
     );
-    const doubtful = arrival.mayPrecedeLeave ? readers : [];
-    for (const reader of doubtful) {
-      if (this.#isAskedFor && !this.#isJoining) this.gap.note(reader);
-      else reader.hasGapAtJoin = true;
-    }
     // The message shows that the session is in the group, also before an ack.
     const hasGap = this.gap.isDue || readers.some(({ isGapDue }) => isGapDue);
     if (hasGap && readers.length > 0) this.#tellGap(readers);
@@ -375,8 +370,7 @@ export class Membership {
   #onAccepted(join: Request, ack: Response, reader: Reader): void {
     const { rewind } = optionsOf(join);
     this.#noteRewind(ack, reader, !join.isRejoin);
-    if (join.wasUndone || reader.hasGapAtJoin) this.gap.note(reader);
-    reader.hasGapAtJoin = false;
+    if (join.wasUndone || join.mayFollowHole) this.gap.note(reader);
     if (reader.state === "continuing") {
       if (ack.rewound) this.#onRewindDropped(ack, reader);
     } else if (reader.state !== "reading" || ack.position === undefined) {
@@ -428,6 +422,25 @@ export class Membership {
   }
 
   // Renewals
+
+  /**
+   * See `Groups.onTokenRefused`. Each reader that has joined since the leave gets a
+   * gap, except for a handle whose place tells it which messages are too old.
+   */
+  onLeaveOvertaken(): void {
+    if (!this.#isAskedFor) return;
+    for (const reader of this.readers.all) {
+      if (reader.isHandle && reader.place) continue;
+      if (!this.readers.isNew(reader)) this.gap.note(reader);
+    }
+    this.#store();
+  }
+
+  /** See `Groups.onTokenRefused`. The join's ack is about to be handled. */
+  onJoinAfterOvertakenLeave(join: Request, hasBacklog: boolean): void {
+    const reader = this.readers.joins.get(join) ?? this.readers.messages;
+    join.mayFollowHole = hasBacklog || reader?.hasRead;
+  }
 
   /** The session is in the group, and its token or handler names it. */
   onNamed(): void {

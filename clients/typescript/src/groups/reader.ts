@@ -76,8 +76,6 @@ export interface Arrival {
   readonly position?: Position;
   /** Set if it has arrived before the ack of this leave, but is routed after it. */
   readonly leave?: Request;
-  /** True if the ack of a leave may have overtaken it. */
-  readonly mayPrecedeLeave: boolean;
 }
 
 /** The place is stored apart, when its message is processed. */
@@ -96,8 +94,6 @@ export class Reader {
   place: Place | undefined;
   /** It gets no message of this session up to this sequence id. */
   skipThrough = 0;
-  /** True if it may have had a message from before a leave. */
-  hasGapAtJoin = false;
   hasRead = false;
   isGapDue = false;
   #gaps = 0;

@@ -90,8 +90,13 @@ export interface Request extends SubmitOptions {
    * since then have ended with that session.
    */
   isInterrupted?: boolean;
-  /** True for a join or a leave that was undone before its ack, and so is repeated. */
+  /** True for a join or a leave that is repeated although it may have taken effect. */
   wasUndone?: boolean;
+  /**
+   * True for a join whose reader may get a message from before the last leave. It
+   * needs a gap, because it misses what was sent between that leave and this join.
+   */
+  mayFollowHole?: boolean;
   /**
    * True once it was refused for now, or had to wait for another request. Later
    * requests may then be executed before it.
