@@ -1,7 +1,7 @@
 //! A high-rate load: steady publishers, and a few subscribers that acknowledge as the official clients do.
 //!
 //! They use a separate hub with small outboxes, which would soon overflow without the subscribers' acks. A
-//! publisher waits when half of the outbox limit is unacknowledged, so a busy machine slows the load down but
+//! publisher waits when a third of the outbox limit is unacknowledged, so a busy machine slows the load down but
 //! can't overflow an outbox. A refused session is therefore the gateway's fault.
 
 use std::cell::RefCell;
@@ -224,7 +224,7 @@ impl Publisher {
         let reached = self.ledger.borrow().reached(self.ack_style, subscribers);
         self.connection.stage() == Stage::Faulty
             && self.connection.can_request(PENDING_MAX)
-            && reached.is_some_and(|reached| self.number - reached < self.fast.outbox_limit() / 2)
+            && reached.is_some_and(|reached| self.number - reached < self.fast.outbox_limit() / 3)
     }
 
     fn publish(&mut self) {

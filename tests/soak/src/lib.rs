@@ -381,7 +381,8 @@ pub fn check_report(report: &Report) -> Result<()> {
         redelivered.after_durable_ack == 0,
         "a restart redelivered messages with a durable ack: {report}"
     );
-    // At most half of the limit is unacknowledged, and another quarter is not yet covered by an ack floor.
+    // At most a third of the limit is unacknowledged. A kill can lose the ack floor of the third before that, and up to
+    // a quarter may have had no floor yet.
     let most = redelivered
         .eager
         .max
