@@ -49,6 +49,10 @@ describe("the route", { concurrency: true }, () => {
     "a 403 whose page has no tags": () => respond(403, "No", "TEXT/HTML"),
     "a captive portal's 200": () => respond(200),
     "a 200 whose page has no tags": () => respond(200, "Please sign in"),
+    "a 200 whose page is empty"() {
+      const headers = { "content-type": "text/html", "content-length": "0" };
+      return new Response("", { headers });
+    },
     "a sign-in page's 401": () => respond(401),
     "the text of a page": () => PAGE,
   };

@@ -123,8 +123,9 @@ async function textOfResponse(response: Response): Promise<string> {
 
 /** Some proxies give their pages no type, or the wrong one. */
 function isHtml(response: Response, body: string): boolean {
-  // Flask labels even an empty body as HTML.
-  if (response.headers?.get("content-length") === "0") return false;
+  // Flask labels even an empty denial as HTML.
+  const isEmpty = response.headers?.get("content-length") === "0";
+  if (isEmpty && response.status === 403) return false;
   const type = response.headers?.get("content-type") ?? "";
   if (/html/i.test(type)) return true;
   return body.startsWith("<") && !/xml/i.test(type);
