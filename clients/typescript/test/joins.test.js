@@ -681,18 +681,59 @@ describe("acks that overtake a message from before a leave", CONCURRENT, () => {
     });
   }
 
+  async function refuseToken({ relay }) {
+    relay.refusal = "reset";
+    relay.cut(4001);
+    await until("the next attempt", () => relay.refused > 0);
+    relay.mend();
+  }
+
+  test("hide no gap from messages(), if the next token names the group", async (t) => {
+    const scene = await Scene.start(t, "plain");
+    const { client, group } = scene;
+    await within("the join", READERS["messages()"](scene).ready);
+    const stale = () => scene.send("stale");
+    await leaveBefore(scene, stale, () => client.leave(group));
+    scene.claims.groups = [group];
+    await refuseToken(scene);
+    await until("the renewal", () => scene.isMember());
+    await assertNoSilentHole(scene);
+  });
+
+  const nothing = () => {};
+
   test("are no gap for a later handle, if no message was overtaken", async (t) => {
     const scene = await Scene.start(t, "plain");
     const handle = scene.client.group(scene.group);
     await within("the join", handle.ready);
-    const nothing = () => {};
     await leaveBefore(scene, nothing, () => handle.close());
-    scene.relay.refusal = "reset";
-    scene.relay.cut(4001);
-    await until("the next attempt", () => scene.relay.refused > 0);
-    scene.relay.mend();
+    await refuseToken(scene);
     await within("the join", READERS["a handle"](scene).ready);
     assert.deepEqual(await scene.logUpTo("next"), ["next"]);
+  });
+
+  test("are no gap for later handles that rewind together", async (t) => {
+    const scene = await Scene.start(t, "kept");
+    const { client, group } = scene;
+    const handle = client.group(group);
+    await within("the join", handle.ready);
+    await leaveBefore(scene, nothing, () => handle.close());
+    await refuseToken(scene);
+    const handles = [1, 2, 3].map(() => client.group(group, { rewind: 1 }));
+    await within("the joins", Promise.all(handles.map(({ ready }) => ready)));
+    assert.deepEqual(scene.log, []);
+  });
+
+  test("are one gap for messages(), also if it joins once more", async (t) => {
+    const scene = await Scene.start(t, "plain");
+    const { client, group } = scene;
+    await within("the join", READERS["messages()"](scene).ready);
+    await leaveBefore(scene, nothing, () => client.leave(group));
+    await within("the second join", client.join(group));
+    await refuseToken(scene);
+    await scene.logUpTo(1);
+    await within("the third join", client.join(group));
+    assert.deepEqual(await scene.logUpTo(2), ["gap", 1, 2]);
   });
 });
 

@@ -258,7 +258,7 @@ export class Groups {
       return membership.onLeaveOutcome(request, response);
     }
     if (!response.error && this.#overtaken.has(frame.group)) {
-      membership.onJoinAfterOvertakenLeave(request, hasBacklog);
+      membership.onJoinAfterOvertakenLeave(request, response, hasBacklog);
       // This ack has come behind all messages from before the leave.
       const isLastJoin = membership.readers.joins.size <= 1;
       if (isLastJoin && !hasBacklog) this.#overtaken.delete(frame.group);
@@ -308,7 +308,11 @@ export class Groups {
       this.#memberships.get(name)?.onInterrupted();
     }
     for (const name of named) {
-      if (present.has(name)) this.#membership(name).onNamed();
+      if (!present.has(name)) continue;
+      const membership = this.#membership(name);
+      const isBack = this.#overtaken.has(name) && !membership.isForMessages;
+      membership.onNamed();
+      if (isBack) membership.onLeaveOvertaken();
     }
     for (const [name, membership] of [...this.#memberships]) {
       if (!present.has(name)) membership.onOutside();

@@ -437,9 +437,16 @@ export class Membership {
   }
 
   /** See `Groups.onTokenRefused`. The join's ack is about to be handled. */
-  onJoinAfterOvertakenLeave(join: Request, hasBacklog: boolean): void {
+  onJoinAfterOvertakenLeave(
+    join: Request,
+    ack: Response,
+    hasBacklog: boolean,
+  ): void {
     const reader = this.readers.joins.get(join) ?? this.readers.messages;
-    join.mayFollowHole = hasBacklog || reader?.hasRead;
+    // `messages()` has had its gap, at the close or at an earlier join.
+    if (!reader?.isHandle && this.isForMessages) return;
+    const getsPlace = reader?.isHandle && ack.position !== undefined;
+    join.mayFollowHole = reader?.hasRead || (hasBacklog && !getsPlace);
   }
 
   /** The session is in the group, and its token or handler names it. */
