@@ -343,10 +343,11 @@ async fn a_continuously_trimmed_log_stays_small() {
         let offsets = opened.append(n * 10..n * 10 + 10, 8000).await.unwrap();
         opened.log.trim(offsets[0]).await.unwrap();
     }
+    // The committer may be rolling a segment, and then renames the new segment's temporary file.
     let bytes: u64 = harness
         .segments()
         .iter()
-        .map(|path| path.metadata().unwrap().len())
+        .map(|path| path.metadata().map_or(0, |file| file.len()))
         .sum();
     assert!(
         bytes < 3_000_000,
