@@ -72,7 +72,7 @@ async fn acknowledged_writes_survive_kills_and_power_failures_at_any_step() {
     let cases = std::env::var("ONCEWIRE_TEST_CRASH_CASES");
     let cases = cases.map_or(DEFAULT_CASES, |cases| cases.parse().unwrap());
     let mut coverage = Coverage::default();
-    for seed in 0..cases {
+    for seed in seeds(cases) {
         Case::new(seed, &mut coverage).run().await;
     }
     println!("{cases} cases: {coverage:?}");

@@ -241,7 +241,7 @@ async fn any_fault_of_one_file_is_survived_or_reported() {
             .map(|path| path.strip_prefix(harness.path()).unwrap()),
     );
 
-    for seed in 0..rounds * FAULTS {
+    for seed in seeds(rounds * FAULTS) {
         let mut random = StdRng::seed_from_u64(seed);
         let fault = seed % FAULTS;
         for file in &files {

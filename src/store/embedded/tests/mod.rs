@@ -121,6 +121,12 @@ impl Harness {
     }
 }
 
+/// Returns the seeds of a random test with `count` cases. `ONCEWIRE_SEED` selects the first.
+fn seeds(count: u64) -> std::ops::Range<u64> {
+    let first = std::env::var("ONCEWIRE_SEED").map_or(0, |seed| seed.parse().unwrap());
+    first..first + count
+}
+
 /// A store and the log of its only hub.
 struct OpenedHub {
     log: Arc<dyn Log>,
