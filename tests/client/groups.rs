@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use futures_util::future::try_join_all;
 use oncewire_client::{
     Acknowledge, Builder, Client, Content, Error, ErrorName, Event, FileStore, Message,
 };
 use oncewire_proxy::Direction;
 use parking_lot::Mutex;
+use serde_json::json;
 
 use super::support::{Events, Hub, Setup, numbers, run, run_with, texts_until_end};
-use crate::support::{HUB, LogCapture, Token, wait_until, with_timeout};
+use crate::support::{HUB, LogCapture, Token, now_unix_seconds, wait_until, with_timeout};
 
 scenarios!(
     a_transaction_of_equal_messages_continues_where_it_was_cut,
@@ -301,6 +303,95 @@ fn a_rejoin_leaves_out_what_the_client_has_published_without_an_echo() {
         hub.publish("kept.a", ["other", "end"]).await;
         hub.cut().await;
         assert_eq!(texts_until_end(&client).await, ["other"]);
+    });
+}
+
+#[test]
+fn a_leave_and_a_join_whose_acks_are_lost_in_the_next_session_are_a_gap() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["signal"]).await;
+        for leave_count in [1, 2] {
+            let (client, mut events) = Events::connect(hub.builder()).await;
+            with_timeout(client.join("kept.a")).await.unwrap();
+            end_session(hub, &mut events).await;
+            events
+                .wait_for(|event| matches!(event, Event::Disconnected { .. }))
+                .await;
+            let mut calls = Vec::new();
+            for _ in 0..leave_count {
+                calls.push(client.leave("kept.a").boxed());
+            }
+            calls.push(client.join("kept.a").boxed());
+            let mut calls = try_join_all(calls);
+            assert!(futures_util::poll!(&mut calls).is_pending());
+            hub.cut().await;
+            // The test shares its thread with the client and the proxies, so the acks have yet to pass.
+            events.connection_id().await;
+            hub.stall(Direction::ServerToClient);
+            let _signal = client.try_publish("signal", "").unwrap();
+            next(&observer).await;
+            // After the resume, this message arrives before the acks.
+            hub.publish("kept.a", ["early"]).await;
+            hub.cut().await;
+
+            with_timeout(calls).await.unwrap();
+            assert_eq!(events.gap().await, ("kept.a".into(), None));
+            with_timeout(client.close()).await.unwrap();
+        }
+    });
+}
+
+async fn leave_and_join(client: &Client, group: &str) {
+    with_timeout(client.leave(group)).await.unwrap();
+    with_timeout(client.join(group)).await.unwrap();
+}
+
+#[test]
+fn a_leave_and_a_join_are_no_gap_in_the_next_session() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(hub.builder()).await;
+        with_timeout(client.join("kept.a")).await.unwrap();
+        leave_and_join(&client, "kept.a").await;
+        end_session(hub, &mut events).await;
+        hub.publish("kept.a", ["missed", "end"]).await;
+        hub.cut().await;
+        assert_eq!(texts_until_end(&client).await, ["missed"]);
+        events.assert_no_gap();
+    });
+}
+
+#[test]
+fn messages_that_a_full_client_has_ignored_before_a_leave_and_a_join_are_a_gap() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(hub.builder().backlog_bytes_max(2048)).await;
+        with_timeout(client.join("kept.a")).await.unwrap();
+        publish_six_equal_messages(hub).await;
+        leave_and_join(&client, "kept.a").await;
+        hub.end_session(&events.connection_id().await).await;
+        assert_eq!(events.gap().await, ("kept.a".into(), None));
+    });
+}
+
+/// The last acks before close code 4001 can overtake messages.
+#[test]
+fn a_revocation_is_a_gap_in_a_group_that_was_left_and_joined_since_the_last_message() {
+    run(Setup::Json, async |hub| {
+        let token = Arc::new(Mutex::new(Token::user("bob")));
+        let current = Arc::clone(&token);
+        let builder = hub.builder_with(move || current.lock().clone());
+        let (client, mut events) = Events::connect(builder).await;
+        for group in ["kept.a", "kept.b"] {
+            with_timeout(client.join(group)).await.unwrap();
+        }
+        leave_and_join(&client, "kept.a").await;
+        hub.publish("kept.b", ["last"]).await;
+        next(&client).await;
+        leave_and_join(&client, "kept.b").await;
+
+        *token.lock() = Token::user("bob").claim("iat", json!(now_unix_seconds() + 200));
+        hub.rest("POST", "users/bob/:revokeTokens", "").await;
+        // The groups are continued in the order of their names, so `kept.a` has no gap.
+        assert_eq!(events.gap().await, ("kept.b".into(), None));
     });
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use oncewire_common::client::{Frame, Input, Outcome, Output, SocketId};
 use oncewire_common::wire::{
-    AckId, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId, ServerMessage,
-    Tombstone, Upstream, decode_downstream,
+    AckId, CloseCode, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId,
+    ServerMessage, Tombstone, Upstream, decode_downstream,
 };
 
 use super::Driver;
@@ -35,14 +35,16 @@ impl Driver {
             }
             SocketEvent::Closed(frame) => {
                 let was_established = self.connection.is_established();
+                let code = frame.as_ref().map(|frame| frame.code.into());
+                // Before this close, the gateway sends the remaining acks, but not the messages between them.
+                if code == Some(CloseCode::TokenRefused as u16) {
+                    self.groups.on_messages_overtaken();
+                }
                 self.lose_socket(|connection| connection.on_closed(frame.as_ref()));
                 if !was_established && self.session.protocol.connection_id().is_none() {
                     self.on_connect_failed(ConnectError::Closed(self.connection.reason.clone()));
                 }
-                self.session.handle(Input::Closed {
-                    socket,
-                    code: frame.map(|frame| frame.code.into()),
-                });
+                self.session.handle(Input::Closed { socket, code });
             }
         }
         self.process_outputs(None);
@@ -223,6 +225,9 @@ impl Driver {
     pub(super) fn lose_socket(&mut self, drop_socket: impl FnOnce(&mut Connection)) {
         let was_established = self.connection.is_established();
         drop_socket(&mut self.connection);
+        if self.is_ignoring_messages {
+            self.groups.on_messages_overtaken();
+        }
         self.is_ignoring_messages = false;
         self.groups.on_socket_lost(&mut self.session);
         self.workers.on_disconnected();

@@ -12,7 +12,7 @@ mod tests;
 
 pub(super) use group::StoredGroup;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use oncewire_common::wire::{
     ErrorName, GroupName, Message, Metadata, PositionFields, SequenceId, Upstream,
@@ -39,6 +39,8 @@ pub(super) struct Groups {
     pub epoch: Option<String>,
     /// True if the application's watermark is from another store, so that each group starts with a gap.
     has_foreign_watermark: bool,
+    /// The groups whose leaves were answered on this socket since its last message. Holds the latest `LOST_GROUPS_MAX`.
+    recently_left: VecDeque<GroupName>,
 }
 
 impl Groups {
@@ -58,6 +60,7 @@ impl Groups {
             groups,
             epoch,
             has_foreign_watermark,
+            recently_left: VecDeque::new(),
         }
     }
 
@@ -132,6 +135,7 @@ impl Groups {
         sequence_id: SequenceId,
         message: &Message,
     ) -> bool {
+        self.recently_left.clear();
         let place = self.place_of(message);
         let Some(group) = self.groups.get_mut(name) else {
             return true;
@@ -217,14 +221,29 @@ impl Groups {
     ) {
         if !matches!(result, Err(Error::Refused { .. })) {
             self.forget(session, name);
+            if self.recently_left.len() == LOST_GROUPS_MAX {
+                self.recently_left.pop_front();
+            }
+            self.recently_left.push_back(name.clone());
         }
         self.catch_up(session);
+    }
+
+    /// Handles the end of a socket whose last acks may have overtaken messages. A group that was left and joined again
+    /// continues from that join, which would skip the messages from before the leave. So such a group gets a gap.
+    pub fn on_messages_overtaken(&mut self) {
+        for name in &self.recently_left {
+            if let Some(group) = self.groups.get_mut(name) {
+                group.has_gap = true;
+            }
+        }
     }
 
     /// Gives up the unanswered rejoins. On the next socket, their rewinds could arrive before their acks, and so
     /// would be dropped.
     pub fn on_socket_lost(&mut self, session: &mut Session) {
         session.withdraw_rejoins();
+        self.recently_left.clear();
         for group in self.groups.values_mut() {
             if group.is_rejoining() {
                 group.state = State::Behind;
@@ -330,10 +349,14 @@ impl Groups {
             State::Reading { after } => (after, after > session.protocol.largest_sequence_id()),
             State::Behind | State::Rejoining { .. } => (0, true),
         };
-        if may_repeat || session.is_joining_or_leaving(name) {
+        let has_next_request = session.is_joining_or_leaving(name);
+        // After a resume, the messages of the next join can arrive before this ack. Only `Reading` has passed them on.
+        let may_have_missed = old.has_gap || !matches!(old.state, State::Reading { .. });
+        if may_repeat || has_next_request {
             let group = self.entry(name);
             group.state = State::Reading { after };
             group.place = old.place;
+            group.has_gap |= has_next_request && may_have_missed;
         }
     }
 
