@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
+use oncewire_client::wire::{GroupName, Metadata};
 use oncewire_client::{
-    Acknowledge, Builder, Client, Content, Error, ErrorName, Event, FileStore, Message,
+    Acknowledge, Builder, Client, Content, Error, ErrorName, Event, FileStore, Message, Request,
 };
 use oncewire_proxy::Direction;
 use parking_lot::Mutex;
@@ -483,12 +484,21 @@ fn a_client_with_a_watermark_refuses_a_rewind() {
         let (client, _events) = Events::connect(consumer(hub, "store").watermark(None)).await;
         let join = client.join_with_rewind("kept.a", "20");
         assert_refusal(with_timeout(join).await.unwrap_err());
+        let raw_join = client.try_request(Request::JoinGroup {
+            group: GroupName::new("kept.a").unwrap(),
+            ack_id: Some(777),
+            rewind: Some("20".into()),
+            metadata: Metadata::default(),
+        });
+        assert_refusal(raw_join.unwrap_err());
 
         let token = Token::bare().group("kept.a");
-        let url = token.client_url(hub.site.address(), HUB) + "&oncewire_rewind=20";
-        let builder = Client::builder(url).acknowledge(Acknowledge::Processed);
-        let connect = builder.watermark(None).connect();
-        assert_refusal(with_timeout(connect).await.unwrap_err());
+        for parameter in ["&oncewire_rewind=20", "&Oncewire_Rewind=20"] {
+            let url = token.client_url(hub.site.address(), HUB) + parameter;
+            let builder = Client::builder(url).acknowledge(Acknowledge::Processed);
+            let connect = builder.watermark(None).connect();
+            assert_refusal(with_timeout(connect).await.unwrap_err());
+        }
 
         // A client without a watermark leaves such a join in its store.
         let (client, _events) = Events::connect(consumer(hub, "pending")).await;

@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use oncewire_common::wire::Upstream;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_rustls::rustls::ClientConfig;
 
@@ -18,7 +17,7 @@ use crate::settings::{Acknowledge, OUTSTANDING_MAX, Protocol, Settings};
 use crate::socket::{Dialer, UrlSource};
 use crate::store::Store;
 use crate::terms::SharedTerms;
-use crate::watermark::{REWIND_REFUSAL, Watermark};
+use crate::watermark::{REWIND_REFUSAL, Watermark, asks_for_rewind};
 
 impl Client {
     /// Starts to configure a client for a client URL: the `ws` or `wss` URL of a hub, with an access token.
@@ -300,10 +299,6 @@ impl Builder {
             restored_state,
         })
     }
-}
-
-fn asks_for_rewind(request: &Upstream) -> bool {
-    matches!(request, Upstream::JoinGroup { rewind, .. } if rewind.is_some())
 }
 
 impl std::fmt::Debug for Builder {

@@ -22,7 +22,6 @@ use crate::settings::Acknowledge;
 use crate::stream::StreamWriter;
 use crate::subscription::Subscription;
 use crate::transaction::Transaction;
-use crate::watermark::REWIND_REFUSAL;
 
 /// A session with a hub. It survives the loss of a socket. With a [`Store`](crate::Store), it also survives a
 /// restart of the process.
@@ -90,9 +89,6 @@ impl Client {
         rewind: Option<&str>,
         metadata: Metadata,
     ) -> Result<Ack, Error> {
-        if rewind.is_some() && self.handle.settings.uses_watermark {
-            return Err(Error::invalid("rewind", REWIND_REFUSAL));
-        }
         let request = Upstream::JoinGroup {
             group: group_name(group)?,
             ack_id: UNASSIGNED,

@@ -13,6 +13,7 @@ use crate::command::{Ack, AckIdSource, Capacity, Command, Reply, Submission};
 use crate::error::Error;
 use crate::settings::{OUTSTANDING_BYTES_MAX, Settings};
 use crate::terms::{OTHER_USER, SharedTerms};
+use crate::watermark::{REWIND_REFUSAL, asks_for_rewind};
 
 /// A placeholder for the ack id that the driver assigns. No id has a longer encoding, so a request's size can
 /// be checked with it.
@@ -77,8 +78,11 @@ impl Handle {
     }
 
     /// Returns the size of a request's frame, in bytes. Fails if that frame would end the session, because it is too
-    /// large, or is invalid in a way that no ack can report.
+    /// large, or is invalid in a way that no ack can report. Also fails for a rewind in a client with a watermark.
     pub fn check(&self, request: &Upstream) -> Result<usize, Error> {
+        if self.settings.uses_watermark && asks_for_rewind(request) {
+            return Err(Error::invalid("rewind", REWIND_REFUSAL));
+        }
         let protocol = self.settings.protocol;
         let encoding = protocol.subprotocol().encoding();
         let frame = encode_upstream(encoding, request);

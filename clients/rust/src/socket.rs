@@ -117,7 +117,9 @@ impl Dialer {
             tokio::time::sleep(delay).await;
             let url = dialer.client_url(resume.is_some(), should_keep_url).await?;
             // The gateway ignores the rewind in the URL of a resume.
-            let has_rewind = url.query_pairs().any(|(key, _)| key == "oncewire_rewind");
+            let has_rewind = url
+                .query_pairs()
+                .any(|(key, _)| key.eq_ignore_ascii_case("oncewire_rewind"));
             if has_rewind && resume.is_none() && dialer.uses_watermark {
                 return Err(ConnectError::Url(REWIND_REFUSAL.into()));
             }

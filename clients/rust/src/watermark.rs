@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use oncewire_common::wire::{ConnectionId, SequenceId};
+use oncewire_common::wire::{ConnectionId, SequenceId, Upstream};
 use uuid::Uuid;
 
 use crate::error::Error;
@@ -11,6 +11,10 @@ use crate::error::Error;
 /// Why a client with a watermark refuses a rewind, and what to do instead.
 pub(crate) const REWIND_REFUSAL: &str = "a client with a watermark can't rewind. Use a durable subscription \
     (Client::subscribe), or read the group's history on your server with the REST API";
+
+pub(crate) fn asks_for_rewind(request: &Upstream) -> bool {
+    matches!(request, Upstream::JoinGroup { rewind, .. } if rewind.is_some())
+}
 
 /// Identifies a message by its client, its session and its sequence id. The text form is
 /// `CLIENTID:CONNECTIONID:SEQUENCEID`.
