@@ -337,8 +337,10 @@ describe("a consumer's rewind", CONCURRENT, () => {
   test("is refused in the URL, with a new store and with a used one", async (t) => {
     const consumer = await Consumer.create(t, { how: "the token" });
     for (const order of [1, 2]) {
-      consumer.query = "&oncewire_rewind=100";
-      await assert.rejects(consumer.start(), REFUSAL);
+      for (const name of ["oncewire_rewind", "Oncewire_Rewind"]) {
+        consumer.query = `&${name}=100`;
+        await assert.rejects(consumer.start(), REFUSAL);
+      }
       consumer.query = "";
       await consumer.start();
       await consumer.send(order);

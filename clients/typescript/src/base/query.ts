@@ -33,8 +33,9 @@ function pairsOf(url: string): string[] {
   return pairs.filter((pair) => pair !== "");
 }
 
+/** Returns the name in lower case, because the gateway ignores its case. */
 function nameOf(pair: string): string {
-  return decode(pair.split("=")[0]!);
+  return decode(pair.split("=")[0]!).toLowerCase();
 }
 
 function decode(text: string): string {
