@@ -157,7 +157,8 @@ impl Engine {
                 permit.insert(self.0.replay_limit.acquire(name, log_bytes).await)
             }
         };
-        let restored = fill_outboxes(log, resolver, limits, pool).await?;
+        let on_progress = || permit.report_progress();
+        let restored = fill_outboxes(log, resolver, limits, pool, on_progress).await?;
         let from = match restored.applied {
             Some(applied) => Offset(applied.0 + 1),
             // Don't start at the oldest remaining record. If the log was trimmed and its checkpoints are lost,

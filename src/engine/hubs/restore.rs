@@ -27,7 +27,7 @@ pub async fn restore(
     pool: &BlockingPool,
 ) -> Result<RestoredHub, HubUnavailable> {
     let resolver = read_checkpoints(log, config, boot, budget, pool).await?;
-    fill_outboxes(log, resolver, limits, pool).await
+    fill_outboxes(log, resolver, limits, pool, || {}).await
 }
 
 /// The first step of [`restore`], which reads nothing from the log's records.
@@ -54,14 +54,16 @@ pub async fn read_checkpoints(
     .await
 }
 
-/// The second step of [`restore`], which reads the outboxes' messages from the log.
+/// The second step of [`restore`], which reads the outboxes' messages from the log. Calls `on_progress` after each page
+/// of records.
 pub async fn fill_outboxes(
     log: &dyn LogReader,
     mut resolver: MessageResolver,
     limits: CheckpointConfig,
     pool: &BlockingPool,
+    on_progress: impl Fn(),
 ) -> Result<RestoredHub, HubUnavailable> {
-    read_missing_messages(log, &mut resolver).await?;
+    read_missing_messages(log, &mut resolver, on_progress).await?;
     run_blocking(pool, move || resolver.finish(limits)).await
 }
 
@@ -69,6 +71,7 @@ pub async fn fill_outboxes(
 async fn read_missing_messages(
     log: &dyn LogReader,
     resolver: &mut MessageResolver,
+    on_progress: impl Fn(),
 ) -> Result<(), StoreError> {
     let Some(first) = resolver.first_missing_offset() else {
         return Ok(());
@@ -86,6 +89,7 @@ async fn read_missing_messages(
                 continue;
             }
         };
+        on_progress();
         for (offset, record) in page {
             resolver.read(offset, &record);
             if resolver

@@ -215,8 +215,11 @@ async fn hubs_with_large_logs_fill_their_outboxes_one_at_a_time() {
     let engine = Engine::new(Arc::default(), disk, BootId(1));
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let member = open(&hub, "member", &["room"]).await;
-    submit(&member, publish("never acknowledged", 1)).await;
-    receive(&member, 2).await;
+    // Reading these messages takes 10 s, so the hub must report its progress to keep its permit.
+    for ack_id in 1..=100 {
+        submit(&member, publish("never acknowledged", ack_id)).await;
+        receive(&member, 2).await;
+    }
     drop((member, hub));
     engine.close().await.unwrap();
     drop(engine);
