@@ -229,7 +229,6 @@ impl ConnectQueue {
             ticket,
             granted: granted.try_recv().is_err().then_some(granted),
             memory: None,
-            joined_at: Instant::now(),
             started_at: Instant::now(),
         }
     }
@@ -334,7 +333,6 @@ pub struct ConnectTurn {
     /// Set until the client has seen that its turn has come.
     granted: Option<oneshot::Receiver<()>>,
     memory: Option<Charge>,
-    joined_at: Instant,
     started_at: Instant,
 }
 
@@ -379,7 +377,6 @@ impl ConnectTurn {
         let duration = self.started_at.elapsed();
         let call = EndedCall {
             outcome,
-            waited: self.started_at - self.joined_at,
             duration,
             is_slow: outcome == CallOutcome::TimedOut || duration >= times.slow_call,
         };

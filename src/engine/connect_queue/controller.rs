@@ -2,17 +2,20 @@
 //! while the handler is overloaded, and rises again afterwards.
 //!
 //! The algorithm is additive increase and additive decrease (AIAD). Every second useful call raises the limit by one. A call
-//! that times out lowers the limit by one. While clients wait, a slow call in vain lowers the limit by two, if five others
-//! have come in a row before it, and its client's wait in the gateway does not explain it. For example, 20 such calls in a
-//! row and then 30 useful ones turn 100 into 85.
+//! that times out lowers the limit by one. While clients wait, a call in vain lowers the limit by two, if five others have
+//! come in a row before it, and it took 1.5 times as long as the baseline. For example, 20 such calls in a row and then
+//! 30 useful ones turn 100 into 85.
 //!
-//! In an overloaded handler, all calls are too slow, so the calls in vain come in a row. If they alternate with useful
-//! calls, then only some users' calls fail or are slow, and a lower limit would not help.
+//! The *baseline* is the fastest recent useful call, as in TCP Vegas. A call that took no longer has not queued in the handler,
+//! so its client has left for another reason, such as a restart of a proxy. And if calls in vain alternate with useful calls,
+//! then only some users' calls fail or are slow. A lower limit would help in neither case.
 //!
 //! A useful call never lowers the limit, however slow it is. And as long as 128 calls are enough and none times out, no client
 //! waits, so nothing lowers the limit.
 
 use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// The highest limit on the calls in flight. A handler that needs 200 ms can admit 640 clients a second.
 pub(super) const CALLS_MAX: usize = 128;
@@ -21,6 +24,8 @@ pub(super) const CALLS_MIN: usize = 4;
 /// This many calls in a row may be in vain without lowering the limit. So the limit holds as long as about a third of the
 /// calls are useful.
 const IN_VAIN_TOLERATED: usize = 5;
+/// The time after which the baseline is measured anew, because the handler or the clients' patience may have changed.
+const BASELINE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How a `connect` call has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,8 +41,6 @@ pub enum CallOutcome {
 /// A call that has ended.
 pub(super) struct EndedCall {
     pub outcome: CallOutcome,
-    /// The time for which the client had waited in the gateway.
-    pub waited: Duration,
     pub duration: Duration,
     /// True if the call has timed out, or has taken at least `ConnectTimes::slow_call`.
     pub is_slow: bool,
@@ -46,9 +49,10 @@ pub(super) struct EndedCall {
 /// The limit of one handler.
 pub(super) struct Controller {
     limit: Limit,
-    /// The shortest time of a slow call. Quick calls are left out, or one quick 401 would make all other calls look as if
-    /// they had queued.
-    fastest: Duration,
+    /// The shortest time of a slow useful call. Quick calls are left out, or one quick 401 would make all other calls look
+    /// as if they had queued. While there is none, every call counts as longer.
+    baseline: Option<Duration>,
+    baseline_set_at: Instant,
     /// The number of slow calls in vain since the last useful call.
     in_vain_in_a_row: usize,
 }
@@ -57,7 +61,8 @@ impl Controller {
     pub(super) fn new() -> Self {
         Self {
             limit: Limit::new(CALLS_MAX),
-            fastest: Duration::MAX,
+            baseline: None,
+            baseline_set_at: Instant::now(),
             in_vain_in_a_row: 0,
         }
     }
@@ -69,36 +74,29 @@ impl Controller {
 
     /// Adapts the limit to a call that has ended. `is_crowded` is true if clients wait in the gateway.
     pub(super) fn adapt(&mut self, call: &EndedCall, is_crowded: bool) {
-        if call.is_slow {
-            self.fastest = self.fastest.min(call.duration);
+        if self.baseline_set_at.elapsed() >= BASELINE_LIFETIME {
+            self.baseline = None;
         }
         match call.outcome {
             CallOutcome::Useful => {
+                let is_fastest = self.baseline.is_none_or(|time| call.duration <= time);
+                if call.is_slow && is_fastest {
+                    self.baseline = Some(call.duration);
+                    self.baseline_set_at = Instant::now();
+                }
                 self.in_vain_in_a_row = 0;
                 self.limit.raise();
             }
             CallOutcome::InVain => {
                 self.in_vain_in_a_row += 1;
-                let is_overloaded = self.in_vain_in_a_row > IN_VAIN_TOLERATED;
-                if is_crowded && is_overloaded && self.is_handler_to_blame(call) {
+                let is_run = self.in_vain_in_a_row > IN_VAIN_TOLERATED;
+                let has_queued = call.duration > self.baseline.unwrap_or_default() * 3 / 2;
+                if is_crowded && is_run && has_queued {
                     self.limit.lower(2);
                 }
             }
             CallOutcome::TimedOut => self.limit.lower(1),
         }
-    }
-
-    /// Returns false if the client's wait in the gateway explains why its call was in vain.
-    fn is_handler_to_blame(&self, call: &EndedCall) -> bool {
-        if call.waited < call.duration / 2 {
-            return true;
-        }
-        // A client may wait 28 s in the gateway, and then leave during an ordinary call of 7 s.
-        if call.waited > 2 * call.duration {
-            return false;
-        }
-        // As in TCP Vegas, compare with the fastest call. If that took 6 s, a call has queued from 9 s on.
-        call.duration * 2 / 3 > self.fastest
     }
 }
 

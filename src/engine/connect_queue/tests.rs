@@ -162,6 +162,21 @@ async fn a_crowd_gets_in_even_if_the_handler_stalls_before_its_first_answer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_crowd_gets_in_even_if_an_earlier_client_has_waited_much_longer() {
+    let handler = Handler::new(1, 200, 100);
+    let join = |user| {
+        let account = account("chat", user);
+        handler.queue.join(account, ConnectKind::NewSession)
+    };
+    let _held = join("held");
+    let patient = join("patient");
+    sleep(Duration::from_secs(60)).await;
+    patient.finish(Useful);
+    let (calls, _) = let_in(&handler, 400, 1, 10).await;
+    assert!(calls <= 3 * 400, "{calls}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_crowd_gets_in_even_if_it_is_spread_over_many_hubs() {
     for hubs in [10, 400] {
         for (workers, call_ms, limits) in [(1, 1000, (30, 100)), (4, 200, (30, 3))] {

@@ -264,6 +264,30 @@ async fn a_handler_whose_call_times_vary_recovers_from_a_burst() {
     }
 }
 
+/// For example, a proxy restarts. All calls in flight are then in vain, and their clients come back.
+#[tokio::test(start_paused = true)]
+async fn a_slow_handler_keeps_nobody_out_after_all_its_clients_have_left_at_once() {
+    for (per_second, seconds, call_ms) in [(22, 4, 3500..4500), (15, 6, 6000..6001)] {
+        let leaving = Hub {
+            impatient_share: 1.0,
+            ..Hub::steady(20 - seconds..20, per_second, 0)
+        };
+        let mut hubs = [
+            Hub::steady(0..20 - seconds, per_second, 0),
+            leaving,
+            Hub {
+                crowd: per_second * seconds,
+                ..Hub::steady(20..80, per_second, 0)
+            },
+        ];
+        for hub in &mut hubs {
+            hub.call_ms = call_ms.clone();
+        }
+        let outcomes = outcomes_of(&hubs).await;
+        assert_eq!(outcomes[2].kept_out, 0, "{outcomes:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn slow_failures_and_impatient_clients_keep_nobody_else_out() {
     let failing = Hub {
