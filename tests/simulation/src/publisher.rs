@@ -478,7 +478,7 @@ impl Publisher {
     fn open(&mut self, world: &mut World) -> Upgrade {
         self.ignores_tombstone = world.random.permille(80);
         self.expects_tombstone = !self.ignores_tombstone;
-        self.emptied_at = world.hubs[self.hub].oracle.emptied_at;
+        self.emptied_at = world.hubs[self.hub].oracle.emptied_at();
         self.tombstone = None;
         Upgrade::Open {
             subprotocol: self.settings.subprotocol,
@@ -540,7 +540,7 @@ impl Publisher {
         let Some((index, _)) = self.pending.remove(&ack_id) else {
             return self.fail(world, &format!("{ack_id} has a second outcome"));
         };
-        if world.hubs[self.hub].oracle.emptied_at != self.emptied_at {
+        if world.hubs[self.hub].oracle.emptied_at() != self.emptied_at {
             self.expects_tombstone = false;
         }
         let publish = &mut self.publishes[index];

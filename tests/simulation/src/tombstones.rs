@@ -207,7 +207,7 @@ impl World {
             if is_closed {
                 watched.end = Some((offset, EndReason::ClosedByApplication));
             }
-            if record.body.empties_hub() && state.oracle.emptied_at == Some(offset) {
+            if record.body.empties_hub() && state.oracle.emptied_at() == Some(offset) {
                 watched.is_exempt = true;
                 watched.dropped_at.get_or_insert(offset);
             }

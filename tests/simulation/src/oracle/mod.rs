@@ -54,9 +54,7 @@ pub struct Oracle {
     pub history: History,
     /// The offset of the latest deletion of each group's history.
     pub deletions: BTreeMap<GroupName, Offset>,
-    /// The offset of the last record that has emptied the hub.
-    pub emptied_at: Option<Offset>,
-    /// The offsets of all such records, in order.
+    /// The offsets of the records that have emptied the hub, in order.
     emptyings: Vec<Offset>,
     pub subscriptions: Subscriptions,
     pub streams: Streams,
@@ -267,7 +265,7 @@ impl Oracle {
                     .push((offset, session.groups.clone()));
             }
         }
-        if self.emptied_at == Some(offset) {
+        if self.emptied_at() == Some(offset) {
             self.presence.on_emptied();
         }
     }
@@ -425,6 +423,11 @@ impl Oracle {
         Ok(self.message_ids.insert(checked, rules, self.time))
     }
 
+    /// Returns the offset of the last record that has emptied the hub.
+    pub fn emptied_at(&self) -> Option<Offset> {
+        self.emptyings.last().copied()
+    }
+
     /// Returns how often the hub had been emptied when a session opened.
     pub fn emptyings_before(&self, id: &ConnectionId) -> usize {
         let opened_at = self.sessions.get(id).map(|session| session.opened_at);
@@ -436,7 +439,7 @@ impl Oracle {
     fn is_from_emptied_session(&self, record: &Record) -> bool {
         let is_emptied = |id: &ConnectionId| {
             let session = self.sessions.get(id);
-            session.is_some_and(|session| Some(session.opened_at) < self.emptied_at)
+            session.is_some_and(|session| Some(session.opened_at) < self.emptied_at())
         };
         match &record.body {
             Body::NotificationsSent(sent) => {
@@ -707,7 +710,6 @@ impl Oracle {
 
     /// Applies the record at `offset`, which empties the hub. `Subscriptions::apply` does its own part.
     fn empty(&mut self, offset: Offset) {
-        self.emptied_at = Some(offset);
         self.emptyings.push(offset);
         for session in self.sessions.values_mut() {
             session.set_holder(offset, None);

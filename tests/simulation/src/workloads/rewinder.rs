@@ -120,7 +120,7 @@ impl Rewinder {
             }
             (Some(ErrorName::Compacted), Some(_)) => {
                 let rule = rule_for(&oracle.rules, &join.group);
-                let emptied = oracle.emptied_at.map(MessageRef::last_of);
+                let emptied = oracle.emptied_at().map(MessageRef::last_of);
                 if let Some(after) = start.flatten().and_then(RewindStart::position)
                     && Some(after) >= emptied
                     && (oracle.configured_at..=Some(oracle.last_offset))

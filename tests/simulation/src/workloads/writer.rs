@@ -130,7 +130,7 @@ impl Writers {
     /// Gives up the streams that the hub has forgotten, if it has been emptied. The writers of those that it has
     /// cancelled go on, and must be refused.
     fn follow_emptying(&mut self, link: &Link, world: &World) {
-        let emptied_at = world.hubs[link.hub].oracle.emptied_at;
+        let emptied_at = world.hubs[link.hub].oracle.emptied_at();
         if std::mem::replace(&mut self.emptied_at, emptied_at) == emptied_at {
             return;
         }
