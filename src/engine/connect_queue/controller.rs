@@ -3,12 +3,12 @@
 //!
 //! The algorithm is additive increase and additive decrease (AIAD). Every second useful call raises the limit by one. A call
 //! that times out lowers the limit by one. While clients wait, a call in vain lowers the limit by two, if five others have
-//! come in a row before it, and it took 1.5 times as long as the baseline. For example, 20 such calls in a row and then
-//! 30 useful ones turn 100 into 85.
+//! come in a row before it, and it took over 1.5 times as long as the baseline. For example, 20 such calls in a row and
+//! then 30 useful ones turn 100 into 85.
 //!
-//! The *baseline* is the fastest recent useful call, as in TCP Vegas. A call that took no longer has not queued in the handler,
-//! so its client has left for another reason, such as a restart of a proxy. And if calls in vain alternate with useful calls,
-//! then only some users' calls fail or are slow. A lower limit would help in neither case.
+//! The *baseline* is the fastest recent useful call of at least 3 s, as in TCP Vegas. A call that took about as long has not
+//! queued in the handler, so its client has left for another reason, such as a restart of a proxy. And if calls in vain
+//! alternate with useful calls, then only some users' calls fail or are slow. A lower limit would help in neither case.
 //!
 //! A useful call never lowers the limit, however slow it is. And as long as 128 calls are enough and none times out, no client
 //! waits, so nothing lowers the limit.

@@ -350,7 +350,8 @@ impl Groups {
             State::Behind | State::Rejoining { .. } => (0, true),
         };
         let has_next_request = session.is_joining_or_leaving(name);
-        // After a resume, the messages of the next join can arrive before this ack. Only `Reading` has passed them on.
+        // After a resume, the messages of the next join can arrive before this ack. In any state but `Reading`, the
+        // client has dropped those messages.
         let may_have_missed = old.has_gap || !matches!(old.state, State::Reading { .. });
         if may_repeat || has_next_request {
             let group = self.entry(name);
