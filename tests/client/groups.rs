@@ -415,6 +415,62 @@ fn a_restart_without_the_session_reports_a_gap_in_the_groups_of_the_token() {
     });
 }
 
+/// Returns a consumer in its second session, whose rejoin is stalled. It has missed one message of `kept.named`, and is
+/// sent the direct message `1` and then a live message.
+async fn consumer_with_a_stalled_rejoin(hub: &Hub, store: &str) -> Client {
+    let (client, mut events) = Events::connect(consumer(hub, store)).await;
+    end_session(hub, &mut events).await;
+    hub.publish("kept.named", ["missed"]).await;
+    hub.cut().await;
+    // The test shares its thread with the client and the proxies, so the rejoin has yet to pass.
+    let connection_id = events.connection_id().await;
+    hub.stall(Direction::ClientToServer);
+    // While this message is unprocessed, the client acknowledges no later one.
+    let path = format!("connections/{connection_id}/:send");
+    hub.rest("POST", &path, "1").await;
+    hub.publish("kept.named", ["live"]).await;
+    client
+}
+
+async fn texts_after_a_restart(hub: &Hub, client: Client, store: &str) -> Vec<String> {
+    with_timeout(client.suspend()).await.unwrap();
+    let (client, _events) = Events::connect(consumer(hub, store)).await;
+    with_timeout(client.join("signal")).await.unwrap();
+    hub.publish("signal", ["end"]).await;
+    texts_until_end(&client).await
+}
+
+#[test]
+fn a_restart_after_a_leave_still_drops_the_messages_that_came_before_a_rewind() {
+    run(Setup::Json, async |hub| {
+        for store in ["joined", "left"] {
+            let client = consumer_with_a_stalled_rejoin(hub, store).await;
+            hub.cut().await;
+            let texts = ["1", "missed", "live"];
+            for text in texts {
+                assert_eq!(next(&client).await.text(), Some(text));
+            }
+            with_timeout(client.leave("kept.named")).await.unwrap();
+            if store == "joined" {
+                with_timeout(client.join("kept.named")).await.unwrap();
+            }
+            assert_eq!(texts_after_a_restart(hub, client, store).await, texts);
+        }
+    });
+}
+
+#[test]
+fn a_restart_after_a_leave_still_drops_the_messages_that_came_without_a_rejoin() {
+    run(Setup::Json, async |hub| {
+        let client = consumer_with_a_stalled_rejoin(hub, "store").await;
+        let mut leave = client.leave("kept.named").boxed();
+        assert!(futures_util::poll!(&mut leave).is_pending());
+        hub.cut().await;
+        with_timeout(leave).await.unwrap();
+        assert_eq!(texts_after_a_restart(hub, client, "store").await, ["1"]);
+    });
+}
+
 #[test]
 fn the_watermark_of_another_store_is_a_gap_in_each_group() {
     run(Setup::Json, async |hub| {

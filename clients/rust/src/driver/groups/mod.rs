@@ -339,15 +339,16 @@ impl Groups {
         report_gap(session, name, Some(error));
     }
 
-    /// Ends the membership of a group. Its entry stays if another join needs it, or if a rejoin's repeats may still
-    /// arrive.
+    /// Ends the membership of a group. Its entry stays if another join needs it, or if the messages that came before a
+    /// rejoin's rewind may still arrive. After a restart they can arrive again, unless they were acknowledged.
     fn forget(&mut self, session: &Session, name: &GroupName) {
         let Some(old) = self.groups.remove(name) else {
             return;
         };
+        let largest = session.protocol.largest_sequence_id();
         let (after, may_repeat) = match old.state {
-            State::Reading { after } => (after, after > session.protocol.largest_sequence_id()),
-            State::Behind | State::Rejoining { .. } => (0, true),
+            State::Reading { after } => (after, after > 0),
+            State::Behind | State::Rejoining { .. } => (largest, true),
         };
         let has_next_request = session.is_joining_or_leaving(name);
         // After a resume, the messages of the next join can arrive before this ack. In any state but `Reading`, the
