@@ -373,6 +373,20 @@ fn messages_that_a_full_client_has_ignored_before_a_leave_and_a_join_are_a_gap()
     });
 }
 
+#[test]
+fn messages_that_a_full_client_has_ignored_before_a_leave_are_a_gap_at_a_later_join() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(hub.builder().backlog_bytes_max(2048)).await;
+        with_timeout(client.join("kept.a")).await.unwrap();
+        publish_six_equal_messages(hub).await;
+        with_timeout(client.leave("kept.a")).await.unwrap();
+        hub.end_session(&events.connection_id().await).await;
+        events.connection_id().await;
+        with_timeout(client.join("kept.a")).await.unwrap();
+        assert_eq!(events.gap().await, ("kept.a".into(), None));
+    });
+}
+
 /// The last acks before close code 4001 can overtake messages.
 #[test]
 fn a_revocation_is_a_gap_in_a_group_that_was_left_and_joined_since_the_last_message() {

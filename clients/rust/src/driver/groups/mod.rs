@@ -33,7 +33,7 @@ const LOST_GROUPS_MAX: usize = 1000;
 
 #[derive(Default)]
 pub(super) struct Groups {
-    /// The session's groups, those that the application is joining, and those that `forget` and `lose` keep.
+    /// The session's groups, those that the application is joining, and those that are kept after a leave or a loss.
     groups: BTreeMap<GroupName, Group>,
     /// The log's epoch. A new epoch ends all sessions, so this holds for all messages of the current one.
     pub epoch: Option<String>,
@@ -229,13 +229,12 @@ impl Groups {
         self.catch_up(session);
     }
 
-    /// Handles the end of a socket whose last acks may have overtaken messages. A group that was left and joined again
-    /// continues from that join, which would skip the messages from before the leave. So such a group gets a gap.
+    /// Handles the end of a socket whose last acks may have overtaken messages. A group that was left continues from its
+    /// next join, which would skip the messages from before the leave. So such a group gets a gap, even if that join
+    /// comes later.
     pub fn on_messages_overtaken(&mut self) {
-        for name in &self.recently_left {
-            if let Some(group) = self.groups.get_mut(name) {
-                group.has_gap = true;
-            }
+        for name in std::mem::take(&mut self.recently_left) {
+            self.entry(&name).has_gap = true;
         }
     }
 
