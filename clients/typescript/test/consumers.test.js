@@ -315,6 +315,36 @@ test("a consumer that is killed as soon as its join returns continues from there
   await consumer.assertOrders([1, 2]);
 });
 
+for (const joinsAgain of [false, true]) {
+  test(`a restart after a leave${joinsAgain ? " and a join" : ""} is a gap while the catching up is unprocessed`, async (t) => {
+    const consumer = await afterTwoOrders(t, { how: "both" });
+    const { group, relay } = consumer;
+    await consumer.stop("expire");
+    await consumer.send(3);
+    let passRejoin;
+    relay.up = (frame, pass) => {
+      if (frame.group !== group) return frame;
+      passRejoin = () => pass(frame);
+    };
+    await consumer.start();
+    await until("the rejoin", () => passRejoin);
+    // While this message is unprocessed, the client acknowledges no later one.
+    consumer.isStuck = true;
+    await serviceOf(gateway).sendToUser(consumer.user, 0);
+    await consumer.send(4);
+    relay.mend();
+    passRejoin();
+    await until("the order 3", () => consumer.hasReceived(3));
+    await within("the leave", consumer.client.leave(group));
+    if (joinsAgain) await consumer.join();
+    await consumer.stop();
+
+    await consumer.start();
+    await until("the order 4", () => consumer.orders.includes(4));
+    assert.deepEqual(consumer.gaps, [group]);
+  });
+}
+
 describe("a consumer's rewind", CONCURRENT, () => {
   const REFUSAL = {
     name: "TypeError",

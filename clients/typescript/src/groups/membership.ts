@@ -278,7 +278,7 @@ export class Membership {
   onLeaveOutcome(request: Request, { error }: Response): void {
     const isForHandles = request.scope !== undefined;
     if (!error) {
-      if (!isForHandles) this.#closeMessages();
+      if (!isForHandles) this.#leaveMessages();
       // The group was named after the last handle had asked to leave it.
       if (this.isNamed) this.#rejoin(this.openMessages());
       this.#metadata = undefined;
@@ -784,6 +784,18 @@ export class Membership {
     if (reader) this.readers.close(reader);
     if (this.#joinedFor === "messages") this.#joinedFor = "nobody";
     this.isNamed = false;
+  }
+
+  /**
+   * Stops reading for `messages()` after a leave. That forgets which messages came
+   * before a rewind. If a restart can bring those again, they would hide the rewind,
+   * so the group comes back with a gap.
+   */
+  #leaveMessages(): void {
+    const { gaps, inbox } = this.#context;
+    const skipThrough = this.readers.messages?.skipThrough ?? 0;
+    if (skipThrough > inbox.storedId) gaps.onLost(this.name);
+    this.#closeMessages();
   }
 
   /** The session is not in the group for closed handles any more. */
