@@ -527,6 +527,22 @@ def test_a_later_run_knows_that_the_group_was_left(device, admin, access):
     assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 1)
 
 
+def test_a_rewind_in_the_url_repeats_nothing_after_leaving(device, admin):
+    device.claims |= {"groups": ["room.a"]}
+    send(admin, "room.a", 1, 2)
+    client = device.start(lambda: f"{device.url()}&oncewire_rewind=5")
+    reader = client.group("room.a")
+    assert read(reader, 2) == [1, 2]
+    reader.leave()
+    # Each ack follows that of the leave, or the start of the new session.
+    client.publish("plain", 1)
+    with device.lost_session():
+        send(admin, "room.a", 3)
+    client.publish("plain", 2)
+    reader = client.group("room.a")
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 1)
+
+
 def test_a_rewind_from_a_position_applies_after_leaving(device, admin):
     client = leave_after_two(device, admin)
     position = admin.history("room.a")["end"]

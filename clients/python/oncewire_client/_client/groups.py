@@ -115,9 +115,15 @@ class Groups:
             group.on_new_session(position)
         for name in frame["groups"]:
             group = self._edit(name)
-            # With a rewind in the URL, earlier messages follow, which a place would drop.
-            if group.state is State.NEW and not frame.get("rewound"):
+            if group.state is not State.NEW:
+                continue
+            # With a rewind in the URL, earlier messages follow, which a place drops.
+            if not frame.get("rewound"):
                 group.place = group.place or position
+            elif self._was_left(name):
+                # The application may have read those messages before it left.
+                group.place = group.place or position
+                self._inbox.add_gap(name)
         self.on_attached(frame["groups"], frame["groups"], [])
 
     def on_attached(
@@ -267,7 +273,10 @@ class Groups:
         """With a position, the application itself says which messages it has had."""
         if not group.rewind or _is_position(group.rewind):
             return False
-        return group.name in self._left or len(self._left) >= LEFT_MAX
+        return self._was_left(group.name)
+
+    def _was_left(self, name: str) -> bool:
+        return name in self._left or len(self._left) >= LEFT_MAX
 
     def _on_left(self, group: Group, error: str | None, reason: str) -> None:
         self._finish(group.name)
