@@ -38,7 +38,7 @@ impl Driver {
                 let code = frame.as_ref().map(|frame| frame.code.into());
                 // Before this close, the gateway sends the remaining acks, but not the messages between them.
                 if code == Some(CloseCode::TokenRefused as u16) {
-                    self.groups.on_messages_overtaken();
+                    self.groups.on_messages_overtaken(&mut self.session);
                 }
                 self.lose_socket(|connection| connection.on_closed(frame.as_ref()));
                 if !was_established && self.session.protocol.connection_id().is_none() {
@@ -226,7 +226,7 @@ impl Driver {
         let was_established = self.connection.is_established();
         drop_socket(&mut self.connection);
         if self.is_ignoring_messages {
-            self.groups.on_messages_overtaken();
+            self.groups.on_messages_overtaken(&mut self.session);
         }
         self.is_ignoring_messages = false;
         self.groups.on_socket_lost(&mut self.session);

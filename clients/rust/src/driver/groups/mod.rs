@@ -28,7 +28,7 @@ use place::Place;
 /// The maximum number of rejoins that wait for their acks. With too many at once, their rewinds could fill the outbox.
 const REJOINS_MAX: usize = 8;
 
-/// The maximum number of lost groups that a new session remembers, to report a gap when it is in one of them again.
+/// The maximum number of lost or left groups that a session remembers, to report a gap when it is in one of them again.
 const LOST_GROUPS_MAX: usize = 1000;
 
 #[derive(Default)]
@@ -231,9 +231,17 @@ impl Groups {
 
     /// Handles the end of a socket whose last acks may have overtaken messages. A group that was left continues from its
     /// next join, which would skip the messages from before the leave. So such a group gets a gap, even if that join
-    /// comes later.
-    pub fn on_messages_overtaken(&mut self) {
+    /// comes later. If the client already remembers `LOST_GROUPS_MAX` groups that it is not in, it reports the gap at once.
+    pub fn on_messages_overtaken(&mut self, session: &mut Session) {
+        let outside = self.groups.values().filter(|group| !group.is_member());
+        let mut outside_count = outside.count();
         for name in std::mem::take(&mut self.recently_left) {
+            let is_new = !self.groups.contains_key(&name);
+            if is_new && outside_count >= LOST_GROUPS_MAX {
+                report_gap(session, &name, None);
+                continue;
+            }
+            outside_count += usize::from(is_new);
             self.entry(&name).has_gap = true;
         }
     }

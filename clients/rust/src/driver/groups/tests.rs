@@ -404,6 +404,20 @@ fn only_some_lost_groups_are_remembered() {
 }
 
 #[test]
+fn beyond_a_limit_the_gap_of_an_overtaken_leave_does_not_wait_for_a_join() {
+    let mut fixture = Fixture::new(&[]);
+    for number in 0..=LOST_GROUPS_MAX {
+        assert_eq!(fixture.gaps(), []);
+        let name = GroupName::new(&number.to_string()).unwrap();
+        let session = &mut fixture.session;
+        fixture.groups.on_left(session, &name, &ack("e.5", 0, 0));
+        fixture.groups.on_messages_overtaken(session);
+    }
+    assert_eq!(fixture.gaps(), [None]);
+    assert_eq!(fixture.groups.groups.len(), LOST_GROUPS_MAX);
+}
+
+#[test]
 fn only_some_rejoins_wait_for_their_acks_at_a_time() {
     let names = (0..=REJOINS_MAX).map(|number| GroupName::new(&number.to_string()).unwrap());
     let names = Vec::from_iter(names);
