@@ -315,8 +315,12 @@ test("a consumer that is killed as soon as its join returns continues from there
   await consumer.assertOrders([1, 2]);
 });
 
-for (const joinsAgain of [false, true]) {
-  test(`a restart after a leave${joinsAgain ? " and a join" : ""} is a gap while the catching up is unprocessed`, async (t) => {
+for (const [calls, callAfterLeave] of Object.entries({
+  "a leave": () => {},
+  "a leave and a join": (consumer) => consumer.join(),
+  "two leaves": ({ client, group }) => client.leave(group),
+})) {
+  test(`a restart after ${calls} is a gap while the catching up is unprocessed`, async (t) => {
     const consumer = await afterTwoOrders(t, { how: "both" });
     const { group, relay } = consumer;
     await consumer.stop("expire");
@@ -336,7 +340,7 @@ for (const joinsAgain of [false, true]) {
     passRejoin();
     await until("the order 3", () => consumer.hasReceived(3));
     await within("the leave", consumer.client.leave(group));
-    if (joinsAgain) await consumer.join();
+    await within(calls, callAfterLeave(consumer));
     await consumer.stop();
 
     await consumer.start();

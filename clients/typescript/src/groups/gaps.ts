@@ -43,8 +43,11 @@ export interface DueGap {
 interface Untold {
   /** The gap that waits for the first call, or for a consumer's listeners. */
   gap?: DueGap;
-  /** True if it has lost the group, whose return is then the end of a gap. */
-  isLost?: boolean;
+  /**
+   * Set if `messages()` has lost the group, whose return is then the end of a gap.
+   * With "despiteLeave", that holds even if the application leaves the group.
+   */
+  isLost?: true | "despiteLeave";
 }
 
 /** Resolves when the listeners' promises have. See `DueGap.isShown`. */
@@ -103,6 +106,16 @@ export class Gaps {
   /** `messages()` no longer reads a group, although the application wants it. */
   onLost(group: string): void {
     this.#set(group, { ...this.#untold.get(group), isLost: true });
+  }
+
+  /** `messages()` has left a group, and its next reader may miss messages. */
+  onLeftTooEarly(group: string): void {
+    this.#set(group, { ...this.#untold.get(group), isLost: "despiteLeave" });
+  }
+
+  /** The application leaves a group. A later join starts afresh, and so ends no gap. */
+  onLeaveCalled(group: string): void {
+    if (this.#untold.get(group)?.isLost === true) this.takeLoss(group);
   }
 
   /** Returns true if `messages()` had lost the group, and forgets that. */

@@ -182,8 +182,7 @@ export class Groups {
     const membership = this.#memberships.get(name);
     if (membership?.hasHandles) throw mixedUseOf(name);
     membership?.onLeaveCalled();
-    // A later join starts afresh, and so ends no gap.
-    this.gaps.takeLoss(name);
+    this.gaps.onLeaveCalled(name);
     const frame: Upstream = { type: "leaveGroup", group: name };
     await this.#context.requests.submit(frame).result.promise;
   }

@@ -794,7 +794,7 @@ export class Membership {
   #leaveMessages(): void {
     const { gaps, inbox } = this.#context;
     const skipThrough = this.readers.messages?.skipThrough ?? 0;
-    if (skipThrough > inbox.storedId) gaps.onLost(this.name);
+    if (skipThrough > inbox.storedId) gaps.onLeftTooEarly(this.name);
     this.#closeMessages();
   }
 
