@@ -10,8 +10,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use oncewire_protocol::log::{
-    Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, HeldMessage, Import, MessageRef,
-    MessageState, Offset, Paged, QueuedMessage, Record, SubscriptionSettings, Time, Worker,
+    Advanced, AgedMessage, Assigned, Checked, DeathCause, DeliveryId, HeldMessage, Import,
+    MessageRef, MessageState, Offset, Paged, QueuedMessage, Record, SubscriptionSettings, Time,
+    Worker,
 };
 use oncewire_protocol::wire::{ConnectionId, Delivery, Message, MessageDetail, Sender};
 
@@ -169,6 +170,25 @@ impl Subscriptions {
             }
         }
         queue.outdate_plans(offset);
+        Ok(())
+    }
+
+    /// Checks a report of unreadable extents. The simulated store loses nothing, so no extent that is still needed may be
+    /// in it. But a leader that lags can report an extent that another gateway has dropped, and trimmed from the log.
+    pub(super) fn check_findings(&self, checked: &Checked) -> Check {
+        let Some(queue) = self.get(&checked.subscription) else {
+            return Ok(());
+        };
+        for extent in &checked.extents {
+            for (place, stored) in &queue.messages {
+                let has_message = extent.contains(*place) && extent.page == stored.page;
+                ensure(!has_message, "messages are reported as lost")?;
+                if let Some(reason) = &stored.reason {
+                    let has_reason = extent.contains(reason.place) && extent.page == reason.page;
+                    ensure(!has_reason, "reasons are reported as lost")?;
+                }
+            }
+        }
         Ok(())
     }
 

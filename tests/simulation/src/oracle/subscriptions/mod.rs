@@ -282,7 +282,7 @@ impl Subscriptions {
                 SubscriptionRecord::Advanced(it) => self.advance(it, offset, record, time)?,
                 SubscriptionRecord::Sealed => {}
                 SubscriptionRecord::Paged(paged) => self.commit_pages(paged, offset)?,
-                SubscriptionRecord::Checked(_) => return Err("messages are reported as lost"),
+                SubscriptionRecord::Checked(checked) => self.check_findings(checked)?,
                 SubscriptionRecord::Replayed(replayed) => self.replay(replayed, applied)?,
                 SubscriptionRecord::Purged(purged) => self.purge(purged, offset)?,
             },
