@@ -377,6 +377,7 @@ impl ConnectTurn {
         let duration = self.started_at.elapsed();
         let call = EndedCall {
             outcome,
+            started_at: self.started_at,
             duration,
             is_slow: outcome == CallOutcome::TimedOut || duration >= times.slow_call,
         };

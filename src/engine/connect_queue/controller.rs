@@ -2,13 +2,14 @@
 //! while the handler is overloaded, and rises again afterwards.
 //!
 //! The algorithm is additive increase and additive decrease (AIAD). Every second useful call raises the limit by one. A call
-//! that times out lowers the limit by one. While clients wait, a call in vain lowers the limit by two, if five others have
-//! come in a row before it, and it took over 1.5 times as long as the baseline. For example, 20 such calls in a row and
-//! then 30 useful ones turn 100 into 85.
+//! that times out lowers the limit by one. While clients wait, a call in vain lowers the limit by two, if it has queued
+//! in the handler. For example, 15 such calls and then 30 useful ones turn 100 into 85.
 //!
-//! The *baseline* is the fastest recent useful call of at least 3 s, as in TCP Vegas. A call that took about as long has not
-//! queued in the handler, so its client has left for another reason, such as a restart of a proxy. And if calls in vain
-//! alternate with useful calls, then only some users' calls fail or are slow. A lower limit would help in neither case.
+//! A call has not queued in two cases, and a lower limit would help in neither:
+//!
+//! * A call that began later has already been useful. Then only some users' calls fail or are slow.
+//! * The call took at most 1.5 times as long as the *baseline*: the fastest recent useful call of at least 3 s, as in TCP
+//!   Vegas. Then its client has left for another reason, such as a restart of a proxy.
 //!
 //! A useful call never lowers the limit, however slow it is. And as long as 128 calls are enough and none times out, no client
 //! waits, so nothing lowers the limit.
@@ -21,9 +22,6 @@ use tokio::time::Instant;
 pub(super) const CALLS_MAX: usize = 128;
 /// The lowest value of a [`Limit`].
 pub(super) const CALLS_MIN: usize = 4;
-/// This many calls in a row may be in vain without lowering the limit. So the limit holds as long as about a third of the
-/// calls are useful.
-const IN_VAIN_TOLERATED: usize = 5;
 /// The time after which the baseline is measured anew, because the handler or the clients' patience may have changed.
 const BASELINE_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -41,6 +39,7 @@ pub enum CallOutcome {
 /// A call that has ended.
 pub(super) struct EndedCall {
     pub outcome: CallOutcome,
+    pub started_at: Instant,
     pub duration: Duration,
     /// True if the call has timed out, or has taken at least `ConnectTimes::slow_call`.
     pub is_slow: bool,
@@ -53,8 +52,8 @@ pub(super) struct Controller {
     /// as if they had queued. While there is none, every call counts as longer.
     baseline: Option<Duration>,
     baseline_set_at: Instant,
-    /// The number of slow calls in vain since the last useful call.
-    in_vain_in_a_row: usize,
+    /// The latest time at which a useful call began.
+    latest_useful_start: Instant,
 }
 
 impl Controller {
@@ -63,7 +62,7 @@ impl Controller {
             limit: Limit::new(CALLS_MAX),
             baseline: None,
             baseline_set_at: Instant::now(),
-            in_vain_in_a_row: 0,
+            latest_useful_start: Instant::now(),
         }
     }
 
@@ -84,19 +83,24 @@ impl Controller {
                     self.baseline = Some(call.duration);
                     self.baseline_set_at = Instant::now();
                 }
-                self.in_vain_in_a_row = 0;
+                self.latest_useful_start = self.latest_useful_start.max(call.started_at);
                 self.limit.raise();
             }
             CallOutcome::InVain => {
-                self.in_vain_in_a_row += 1;
-                let is_run = self.in_vain_in_a_row > IN_VAIN_TOLERATED;
-                let has_queued = call.duration > self.baseline.unwrap_or_default() * 3 / 2;
-                if is_crowded && is_run && has_queued {
+                if is_crowded && self.has_queued(call) {
                     self.limit.lower(2);
                 }
             }
             CallOutcome::TimedOut => self.limit.lower(1),
         }
+    }
+
+    /// Returns true if a call seems to have waited behind other calls in the handler.
+    fn has_queued(&self, call: &EndedCall) -> bool {
+        if self.latest_useful_start > call.started_at {
+            return false;
+        }
+        call.duration > self.baseline.unwrap_or_default() * 3 / 2
     }
 }
 

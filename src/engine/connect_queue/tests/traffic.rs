@@ -108,6 +108,18 @@ struct Client {
 }
 
 impl Client {
+    /// Returns a patient client of the hub `chat`, which arrives `arrival_ms` from now.
+    fn numbered(number: usize, arrival_ms: u64, call_time: Duration) -> Self {
+        Self {
+            account: account("chat", &number.to_string()),
+            kind: ConnectKind::NewSession,
+            arrival: Instant::now() + Duration::from_millis(arrival_ms),
+            call_time,
+            is_failing: false,
+            is_impatient: false,
+        }
+    }
+
     fn random(random: &mut StdRng, hub: &Hub, account: Account, arrival: Instant) -> Self {
         let mut client = Self {
             account,
@@ -202,6 +214,20 @@ async fn run(queue: &Arc<ConnectQueue>, random: &mut StdRng, hubs: &[Hub]) -> Ve
     }
     assert_is_idle(queue);
     outcomes
+}
+
+/// Counts the clients that arrive two minutes from now or later, and don't get in although their calls would succeed.
+async fn kept_out_after_two_minutes(clients: Vec<Client>) -> usize {
+    let queue = new_queue();
+    let recovered_at = Instant::now() + Duration::from_secs(120);
+    let mut attempts = JoinSet::new();
+    for client in clients {
+        let must_get_in = !client.is_failing && client.arrival >= recovered_at;
+        let attempt = client.attempt(Arc::clone(&queue));
+        attempts.spawn(async move { attempt.await.is_none() && must_get_in });
+    }
+    let kept_out = attempts.join_all().await;
+    kept_out.into_iter().filter(|is_out| *is_out).count()
 }
 
 async fn outcomes_of(hubs: &[Hub]) -> Vec<Outcome> {
@@ -307,32 +333,25 @@ async fn slow_failures_and_impatient_clients_keep_nobody_else_out() {
 /// For example, the database of a quarter of the users is down.
 #[tokio::test(start_paused = true)]
 async fn the_slow_failures_of_some_users_keep_out_no_others_after_a_burst() {
-    let random = &mut StdRng::seed_from_u64(0);
-    let queue = new_queue();
-    let started_at = Instant::now();
-    let burst = [0; 600].into_iter();
-    let mut attempts = JoinSet::new();
-    for (number, arrival_ms) in burst.chain((0..180_000).step_by(60)).enumerate() {
-        let is_failing = random.random_bool(0.25);
-        let call_ms = match number {
-            _ if is_failing => 5000,
-            0..10 => 3100,
-            _ => 1000,
-        };
-        let client = Client {
-            account: account("chat", &number.to_string()),
-            kind: ConnectKind::NewSession,
-            arrival: started_at + Duration::from_millis(arrival_ms),
-            call_time: Duration::from_millis(call_ms),
-            is_failing,
-            is_impatient: false,
-        };
-        let must_get_in = !is_failing && arrival_ms >= 120_000;
-        let attempt = client.attempt(Arc::clone(&queue));
-        attempts.spawn(async move { attempt.await.is_none() && must_get_in });
+    for seed in seeds() {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let burst = [0; 600].into_iter();
+        let arrivals_ms = burst.chain((0..180_000).step_by(60));
+        let mut clients = Vec::new();
+        for (number, arrival_ms) in arrivals_ms.enumerate() {
+            let is_failing = random.random_bool(0.25);
+            let call_ms = match number {
+                _ if is_failing => 5000,
+                0..10 => 3100,
+                _ => 1000,
+            };
+            clients.push(Client {
+                is_failing,
+                ..Client::numbered(number, arrival_ms, Duration::from_millis(call_ms))
+            });
+        }
+        assert_eq!(kept_out_after_two_minutes(clients).await, 0, "seed {seed}");
     }
-    let kept_out = attempts.join_all().await;
-    assert_eq!(kept_out.into_iter().filter(|is_out| *is_out).count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
