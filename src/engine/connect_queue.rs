@@ -32,7 +32,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::controller::CallOutcome;
-use self::controller::{CALLS_MAX, Controller, EndedCall, Limit};
+use self::controller::{CALLS_MAX, CALLS_MIN, Controller, EndedCall, Limit};
 use crate::config::ConnectTimes;
 
 /// The highest limit on the calls in the reserve.
@@ -166,7 +166,8 @@ impl State {
 
     /// Returns the waiter that gets a turn within the limit now, if any.
     fn next_regular(&self) -> Option<(Account, Ticket)> {
-        if self.counted() >= self.limit() {
+        // The reserve's calls don't raise the limit. If they could take all of its turns, a lowered limit would stay low.
+        if self.counted() >= self.limit() && self.regular.len() >= CALLS_MIN {
             return None;
         }
         let (_, hub) = self.ranking.first_key_value()?;

@@ -12,7 +12,6 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::CallOutcome::{InVain, TimedOut, Useful};
-use super::controller::CALLS_MIN;
 use super::*;
 
 fn new_queue() -> Arc<ConnectQueue> {

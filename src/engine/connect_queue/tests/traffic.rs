@@ -354,6 +354,20 @@ async fn the_slow_failures_of_some_users_keep_out_no_others_after_a_burst() {
     }
 }
 
+/// The hub needs 50 calls at once, which is more than the reserve gives it.
+#[tokio::test(start_paused = true)]
+async fn the_limit_rises_again_after_an_outage_while_clients_keep_coming() {
+    let mut clients = Vec::new();
+    for (number, arrival_ms) in (0..180_000).step_by(40).enumerate() {
+        let mut call_time = Duration::from_secs(2);
+        if arrival_ms < 45_000 {
+            call_time = TIMEOUT;
+        }
+        clients.push(Client::numbered(number, arrival_ms, call_time));
+    }
+    assert_eq!(kept_out_after_two_minutes(clients).await, 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_handler_that_is_often_too_slow_at_any_load_recovers_from_a_burst() {
     // Renewals give up after 10 s, so 40 % of these calls are useful.
