@@ -14,6 +14,7 @@
 //! A useful call never lowers the limit, however slow it is. And as long as 128 calls are enough and none times out, no client
 //! waits, so nothing lowers the limit.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 pub(super) const CALLS_MAX: usize = 128;
 /// The lowest value of a [`Limit`].
 pub(super) const CALLS_MIN: usize = 4;
-/// The time after which the baseline is measured anew, because the handler or the clients' patience may have changed.
+/// The time for which a call counts for the baseline. After that, the handler or the clients' patience may have changed.
 const BASELINE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How a `connect` call has ended.
@@ -48,10 +49,10 @@ pub(super) struct EndedCall {
 /// The limit of one handler.
 pub(super) struct Controller {
     limit: Limit,
-    /// The shortest time of a slow useful call. Quick calls are left out, or one quick 401 would make all other calls look
-    /// as if they had queued. While there is none, every call counts as longer.
-    baseline: Option<Duration>,
-    baseline_set_at: Instant,
+    /// The end and the duration of each slow useful call within `BASELINE_LIFETIME`, oldest first. Each has held a turn for
+    /// 3 s, so there are at most a few thousand. Quick calls are left out, or one quick 401 would make all other calls look
+    /// as if they had queued.
+    recent_calls: VecDeque<(Instant, Duration)>,
     /// The latest time at which a useful call began.
     latest_useful_start: Instant,
 }
@@ -60,8 +61,7 @@ impl Controller {
     pub(super) fn new() -> Self {
         Self {
             limit: Limit::new(CALLS_MAX),
-            baseline: None,
-            baseline_set_at: Instant::now(),
+            recent_calls: VecDeque::new(),
             latest_useful_start: Instant::now(),
         }
     }
@@ -73,15 +73,15 @@ impl Controller {
 
     /// Adapts the limit to a call that has ended. `is_crowded` is true if clients wait in the gateway.
     pub(super) fn adapt(&mut self, call: &EndedCall, is_crowded: bool) {
-        if self.baseline_set_at.elapsed() >= BASELINE_LIFETIME {
-            self.baseline = None;
+        while let Some((ended_at, _)) = self.recent_calls.front()
+            && ended_at.elapsed() > BASELINE_LIFETIME
+        {
+            self.recent_calls.pop_front();
         }
         match call.outcome {
             CallOutcome::Useful => {
-                let is_fastest = self.baseline.is_none_or(|time| call.duration <= time);
-                if call.is_slow && is_fastest {
-                    self.baseline = Some(call.duration);
-                    self.baseline_set_at = Instant::now();
+                if call.is_slow {
+                    self.recent_calls.push_back((Instant::now(), call.duration));
                 }
                 self.latest_useful_start = self.latest_useful_start.max(call.started_at);
                 self.limit.raise();
@@ -100,7 +100,11 @@ impl Controller {
         if self.latest_useful_start > call.started_at {
             return false;
         }
-        call.duration > self.baseline.unwrap_or_default() * 3 / 2
+        let durations = self.recent_calls.iter().map(|(_, duration)| *duration);
+        let Some(baseline) = durations.min() else {
+            return true;
+        };
+        call.duration > baseline * 3 / 2
     }
 }
 

@@ -254,6 +254,23 @@ async fn an_overloaded_handler_gets_fewer_calls_if_it_answers_the_first_calls_la
 }
 
 #[tokio::test(start_paused = true)]
+async fn clients_that_leave_lower_no_limit_when_the_fastest_call_is_forgotten() {
+    let mut controller = Controller::new();
+    for second in 0..65 {
+        let duration = Duration::from_secs(if second == 0 { 5 } else { 6 });
+        let call = EndedCall {
+            outcome: if second < 58 { Useful } else { InVain },
+            started_at: Instant::now() - duration,
+            duration,
+            is_slow: true,
+        };
+        controller.adapt(&call, true);
+        assert_eq!(controller.limit(), CALLS_MAX, "second {second}");
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_flood_of_renewals_takes_only_half_of_the_turns() {
     let queue = new_queue();
     let renew = |_| queue.join(account("chat", "eve"), ConnectKind::Renewal);
