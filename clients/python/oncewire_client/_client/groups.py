@@ -117,10 +117,10 @@ class Groups:
             group = self._edit(name)
             if group.state is not State.NEW:
                 continue
-            # With a rewind in the URL, earlier messages follow, which a place drops.
+            # With a rewind in the URL, earlier messages follow. A place would drop them.
             if not frame.get("rewound"):
                 group.place = group.place or position
-            elif self._was_left(name):
+            elif self._may_have_left(name):
                 # The application may have read those messages before it left.
                 group.place = group.place or position
                 self._inbox.add_gap(name)
@@ -273,9 +273,9 @@ class Groups:
         """With a position, the application itself says which messages it has had."""
         if not group.rewind or _is_position(group.rewind):
             return False
-        return self._was_left(group.name)
+        return self._may_have_left(group.name)
 
-    def _was_left(self, name: str) -> bool:
+    def _may_have_left(self, name: str) -> bool:
         return name in self._left or len(self._left) >= LEFT_MAX
 
     def _on_left(self, group: Group, error: str | None, reason: str) -> None:

@@ -44,8 +44,8 @@ interface Untold {
   /** The gap that waits for the first call, or for a consumer's listeners. */
   gap?: DueGap;
   /**
-   * Set if `messages()` has lost the group, whose return is then the end of a gap.
-   * With "despiteLeave", that holds even if the application leaves the group.
+   * Set if the client must report a gap when `messages()` reads this group again.
+   * `leave()` clears the value `true`, but not "despiteLeave".
    */
   isLost?: true | "despiteLeave";
 }
@@ -113,7 +113,10 @@ export class Gaps {
     this.#set(group, { ...this.#untold.get(group), isLost: "despiteLeave" });
   }
 
-  /** The application leaves a group. A later join starts afresh, and so ends no gap. */
+  /**
+   * The application leaves a group. So a later join reports no gap, unless
+   * `onLeftTooEarly` has marked the group.
+   */
   onLeaveCalled(group: string): void {
     if (this.#untold.get(group)?.isLost === true) this.takeLoss(group);
   }

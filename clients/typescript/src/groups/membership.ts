@@ -787,9 +787,9 @@ export class Membership {
   }
 
   /**
-   * Stops reading for `messages()` after a leave. That forgets which messages came
-   * before a rewind. If a restart can bring those again, they would hide the rewind,
-   * so the group comes back with a gap.
+   * Stops reading for `messages()` after a leave. Closing the reader forgets its
+   * `skipThrough`. If a restart redelivered the skipped messages, the client would
+   * accept them, and drop the rewind as repeats. So the group comes back with a gap.
    */
   #leaveMessages(): void {
     const { gaps, inbox } = this.#context;

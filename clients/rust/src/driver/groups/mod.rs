@@ -346,8 +346,8 @@ impl Groups {
         report_gap(session, name, Some(error));
     }
 
-    /// Ends the membership of a group. Its entry stays if another join needs it, or if the messages that came before a
-    /// rejoin's rewind may still arrive. After a restart they can arrive again, unless they were acknowledged.
+    /// Ends the membership of a group. Its entry stays if another join needs it, or if this session has rejoined the group
+    /// or has yet to. The messages from before a rejoin's rewind must still be dropped, and a restart can bring them again.
     fn forget(&mut self, session: &Session, name: &GroupName) {
         let Some(old) = self.groups.remove(name) else {
             return;

@@ -175,7 +175,7 @@ impl Subscriptions {
 
     /// Checks a report of unreadable extents. The simulated store loses nothing, so no extent that is still needed may be
     /// in it. But a leader that lags can report an extent that another gateway has dropped, and trimmed from the log.
-    pub(super) fn check_findings(&self, checked: &Checked) -> Check {
+    pub(super) fn check_lost_extents(&self, checked: &Checked) -> Check {
         let Some(queue) = self.get(&checked.subscription) else {
             return Ok(());
         };

@@ -282,7 +282,7 @@ impl Subscriptions {
                 SubscriptionRecord::Advanced(it) => self.advance(it, offset, record, time)?,
                 SubscriptionRecord::Sealed => {}
                 SubscriptionRecord::Paged(paged) => self.commit_pages(paged, offset)?,
-                SubscriptionRecord::Checked(checked) => self.check_findings(checked)?,
+                SubscriptionRecord::Checked(checked) => self.check_lost_extents(checked)?,
                 SubscriptionRecord::Replayed(replayed) => self.replay(replayed, applied)?,
                 SubscriptionRecord::Purged(purged) => self.purge(purged, offset)?,
             },
