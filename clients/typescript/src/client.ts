@@ -437,6 +437,7 @@ export class OncewireClient {
 
   /**
    * Leaves (unsubscribes from) a group that you have joined with {@link join}.
+   * {@link messages} still yields the messages that arrived before the leave.
    *
    * @throws `TypeError` while the group has an open handle from
    * {@link OncewireClient.group}. Close the handle instead.
