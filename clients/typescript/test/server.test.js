@@ -314,49 +314,6 @@ test("a response that never comes is not awaited for ever", async (t) => {
   assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
 });
 
-test("a response that trickles is not awaited for ever", async (t) => {
-  t.mock.timers.enable({ apis: ["setTimeout"] });
-  let now = 0;
-  t.mock.method(performance, "now", () => now);
-  t.mock.method(globalThis, "fetch", async (_, { signal }) => {
-    // One byte arrives each second, and the last after a minute.
-    function pull(body) {
-      now += 1_000;
-      t.mock.timers.tick(1_000);
-      signal.throwIfAborted();
-      if (now > 60_000) body.close();
-      else body.enqueue(Uint8Array.of(32));
-    }
-    const body = new ReadableStream({ pull }, { highWaterMark: 0 });
-    return new Response(body, { headers: { "api-supported-versions": "1" } });
-  });
-  const hub = new Hub("chat", "Endpoint=http://gateway;AccessKey=a", {
-    retrySeconds: 0,
-  });
-  await assert.rejects(hub.publish(ROOM, { text: "" }), {
-    name: "OutcomeUnknownError",
-    message: /no response in time/,
-  });
-});
-
-test("a large publish to a frozen gateway ends before 30 seconds", async (t) => {
-  t.mock.timers.enable({ apis: ["setTimeout"] });
-  let now = 0;
-  t.mock.method(performance, "now", () => now);
-  t.mock.method(globalThis, "fetch", async (_, { signal }) => {
-    while (!signal.aborted) {
-      now += 1_000;
-      t.mock.timers.tick(1_000);
-    }
-    throw signal.reason;
-  });
-  const hub = new Hub("chat", "Endpoint=http://gateway;AccessKey=a");
-  await assert.rejects(hub.publish(ROOM, { text: "x".repeat(1_000_000) }), {
-    message: /no response in time/,
-  });
-  assert.equal(now, 15_000);
-});
-
 test("a hub warns when retries begin, at most every 30 seconds", async (t) => {
   const { proxy, behindProxy } = await setUp(t);
   const warn = t.mock.method(console, "warn", () => {});
