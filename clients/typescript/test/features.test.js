@@ -184,6 +184,8 @@ async function features(t, deployment, application, protocol) {
     const { rewound, complete } = await client.join(group, { rewind: "3" });
     const { data, position } = await next(client.messages());
     assert.deepEqual([rewound, complete, data.json], [3, true, 23]);
+    // This makes the other gateway catch up. While it lags, it accepts the rewind and reports it as incomplete.
+    await later.publish("any", { text: "" });
     await assert.rejects(
       later.join(group, { rewind: oldest }),
       (error) => error.code === "Compacted" && error.position.includes("."),
