@@ -1,5 +1,6 @@
 /** No job begins under a lease that may have run out. */
 import assert from "node:assert/strict";
+import { monitorEventLoopDelay } from "node:perf_hooks";
 import { test } from "node:test";
 
 import { memoryStore } from "oncewire-client";
@@ -23,6 +24,8 @@ import {
 const LONG_LEASE_MS = 3_600_000;
 /** A job with these settings is dead once its first lease has run out. */
 const SHORT_LIVED = { ackWaitSeconds: 2, deliveriesMax: 1 };
+/** With the client's timer of 250 ms, no shorter stall adds up to half of a short lease, which the client reports. */
+const STALL_MS = 700;
 /** A token that outlasts every advance of the clock. */
 const claims = { expirationTimeInMinutes: 100_000 };
 
@@ -105,6 +108,9 @@ test("leases", { concurrency: true }, async (t) => {
   });
 
   add("a job that arrives after its lease is reported", async (t) => {
+    const loopDelay = monitorEventLoopDelay();
+    loopDelay.enable();
+    t.after(() => loopDelay.disable());
     const name = await create(SHORT_LIVED);
     const { link, client } = await behindLink(t);
     const subscription = client.subscribe(name);
@@ -117,7 +123,11 @@ test("leases", { concurrency: true }, async (t) => {
     assert.equal((await job).data.json, "next");
     const [error, ...others] = client.events.error;
     assert.equal(error?.code, "Stale");
-    assert.match(error.message, /before it began.*ackWaitSeconds/);
+    // If the machine has stalled this process, the client may name that as the cause.
+    const hasStalled = loopDelay.max / 1e6 > STALL_MS;
+    const cause = hasStalled ? /before it began|blocked/ : /before it began/;
+    assert.match(error.message, cause);
+    assert.match(error.message, /ackWaitSeconds/);
     assert.deepEqual(others, []);
   });
 
