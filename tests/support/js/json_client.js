@@ -90,6 +90,8 @@ export class JsonClient {
 
   /** Drops the socket without a close frame. */
   async lose() {
+    // The first frame of a new session has the token that a resume needs.
+    await until("the first frame", () => this.frames.length > 0);
     this.socket.terminate();
     await this.closed();
   }
