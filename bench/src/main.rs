@@ -51,7 +51,6 @@ enum Command {
     Page(command::page::PageArgs),
     Fanout(command::fanout::FanoutArgs),
     Publish(command::publish::PublishArgs),
-    #[command(alias = "accepts")]
     Accept(command::accept::AcceptArgs),
     Memory(command::memory::MemoryArgs),
     Restart(command::restart::RestartArgs),

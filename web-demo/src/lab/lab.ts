@@ -88,7 +88,7 @@ export interface ReloadReport {
   protobuf: ReloadSide;
 }
 
-const SAVED_LAB_KEY = "oncewire/lab-legacy";
+const SAVED_LAB_KEY = "oncewire/lab-saved";
 /**
  * The storage key of this tab's group. Sessions that survive a reload are still
  * members of it.
