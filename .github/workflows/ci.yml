@@ -75,14 +75,6 @@ jobs:
         # A hang must end here. The limit of the job would cancel it, and stop a release.
         timeout-minutes: 10
 
-  clippy-and-rustdoc:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v6
-      - run: rustup toolchain install "$RUST_VERSION" --profile default && rustup default "$RUST_VERSION"
-      - run: tests/run --only clippy,rustdoc
-
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 10

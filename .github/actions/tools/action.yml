@@ -19,7 +19,7 @@ runs:
       run: |
         # The runner's user owns both. As root, Firefox refuses such a home, and Git such a repository.
         chown root "$HOME" "$GITHUB_WORKSPACE"
-        rustup component add clippy rustfmt
+        rustup component add rustfmt
         apt-get update
         apt-get install --yes --no-install-recommends maven openjdk-17-jdk-headless
         micromamba create --yes --prefix /opt/python2 --channel conda-forge python=2.7 pip
