@@ -48,15 +48,27 @@ test("the tag must fit each package's version and the changelog", async (t) => {
     "clients/python/pyproject.toml",
     "deploy/helm/Chart.yaml",
   ];
-  for (const file of [...versioned, "Cargo.toml", "scripts"]) {
+  const formats = [
+    "src/store/embedded/directory.rs",
+    "src/store/nats/layout.rs",
+  ];
+  for (const file of [...versioned, ...formats, "Cargo.toml", "scripts"]) {
     await cp(repositoryFile(file), `${clone.cwd}/${file}`, { recursive: true });
   }
   const check = (tag = `v${VERSION}`) =>
     clone.run(`scripts/release check "${tag}"`);
   await check("");
-  await assert.rejects(check(), /tests\/upgrade\/releases lacks/);
-  await clone.run(`mkdir -p docs tests/upgrade/releases/${VERSION}`);
-  await clone.write("docs/changelog.md", `## ${VERSION} (not released yet)\n`);
+  await assert.rejects(check(), /releases lacks directory-\d+-layout-\d+:/);
+  await clone.write(formats[0], "pub const DIRECTORY_VERSION: u64 = 21;\n");
+  await clone.write(formats[1], "");
+  await assert.rejects(check(), /has no constant NATS_LAYOUT_VERSION/);
+  await clone.write(formats[1], "pub const NATS_LAYOUT_VERSION: u64 = 17;\n");
+  await clone.run(
+    "mkdir -p docs tests/upgrade/releases/directory-21-layout-16",
+  );
+  await assert.rejects(check(), /releases lacks directory-21-layout-17:/);
+  await clone.run("mkdir tests/upgrade/releases/directory-21-layout-17");
+  await clone.write("docs/changelog.md", `## ${VERSION} (not tagged yet)\n`);
   await assert.rejects(check(), /needs the heading/);
   await clone.write("docs/changelog.md", `## ${VERSION} (2027-01-31)\n`);
   await check();
