@@ -1,6 +1,7 @@
 /**
  * Packages the debug binary, installs each package in an empty folder with no Rust on the PATH, and follows the documentation.
  * Then it runs the tests in javascript/ and python/ there. ONCEWIRE_PACKAGES_DIR names packages that are already built.
+ * It also installs the gateway and the Python client from a local Git URL, which needs Rust and Git.
  */
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -17,6 +18,7 @@ import {
 import os from "node:os";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
+import { pathToFileURL } from "node:url";
 import { promisify } from "node:util";
 
 import { page } from "../support/js/pages.js";
@@ -219,7 +221,10 @@ describe("the packages", { concurrency: true }, () => {
     await mkdir(cwd);
 
     await t.test("a first test passes", async () => {
-      assert.match(await run(INSTALL.block("sh", "pip install")), VERSION_LINE);
+      assert.match(
+        await run(INSTALL.block("sh", "pip install", ".whl")),
+        VERSION_LINE,
+      );
       await paste("test_chat.py", GUIDE.block("python", "survives_a_crash"));
       assert.match(await run(GUIDE.block("sh", "test_chat.py")), /1 passed/);
     });
@@ -247,6 +252,71 @@ describe("the packages", { concurrency: true }, () => {
       );
       await run(".venv/bin/pytest --numprocesses 2 --ignore test_chat.py");
     });
+  });
+});
+
+describe("from a Git URL", () => {
+  const target = path.resolve(
+    process.env.CARGO_TARGET_DIR ?? repositoryFile("target"),
+  );
+  // Cargo names its clone and its build files after the URL, so a new URL in each run would fill the disk.
+  const remote = path.join(target, "git-install", "oncewire.git");
+  const commandWith = (words) =>
+    INSTALL.block("sh", words)
+      .trim()
+      .replace("URL", pathToFileURL(remote).href);
+  let cwd;
+
+  // A repository of its own has the uncommitted changes too, and is complete even if the checkout is shallow.
+  before(async () => {
+    cwd = await mkdtemp(path.join(os.tmpdir(), "oncewire-git-"));
+    await rm(remote, { recursive: true, force: true });
+    const git = `git --git-dir "${remote}" --work-tree .`;
+    await shell(
+      `git init --quiet --bare "${remote}"
+      git ls-files -z --cached --others --exclude-standard | ${git} update-index --add --remove -z --stdin
+      ${git} -c user.name=Test -c user.email=test@example.com commit --quiet --no-gpg-sign --message Snapshot`,
+      { cwd: repositoryFile(".") },
+    );
+  });
+  after(async () => {
+    for (const made of [cwd, remote])
+      await rm(made, { recursive: true, force: true });
+  });
+
+  test("pip installs the Python client", async () => {
+    const output = await shell(
+      `"\${PYTHON:-python3}" -m venv .venv
+      . .venv/bin/activate
+      ${commandWith("git+URL")}
+      python -c 'from oncewire_client import Hub; print(Hub("chat").client_url(user="ann"))'`,
+      {
+        cwd,
+        env: {
+          ...env,
+          PATH: process.env.PATH,
+          ONCEWIRE_CONNECT: `Endpoint=http://127.0.0.1:1;AccessKey=${"k".repeat(32)};`,
+        },
+      },
+    );
+    assert.match(output, /^Successfully installed .*oncewire.client-/m);
+    assert.match(output, /^ws:\/\/127\.0\.0\.1:1\/client\/hubs\/chat\?/m);
+  });
+
+  test("cargo installs the gateway", async () => {
+    // With the page's `--debug` and our build directory, Cargo reuses the dependencies that are compiled already.
+    // The target directory is another one, or Cargo would replace the program that other tests are running.
+    await shell(`${commandWith("--git URL")} --debug`, {
+      cwd,
+      env: {
+        ...process.env,
+        CARGO_BUILD_BUILD_DIR: target,
+        CARGO_TARGET_DIR: path.join(cwd, "target"),
+        CARGO_INSTALL_ROOT: cwd,
+      },
+    });
+    assert.deepEqual(await readdir(path.join(cwd, "bin")), ["oncewire"]);
+    assert.match(await shell("bin/oncewire --version", { cwd }), VERSION_LINE);
   });
 });
 
