@@ -69,7 +69,7 @@ impl Release {
     pub fn all() -> Vec<Self> {
         let mut versions = listed_versions();
         versions.dedup();
-        assert_eq!(versions.first().map(String::as_str), Some("0.1.0"));
+        assert_eq!(versions.first().map(String::as_str), Some("directory-13-layout-9"));
         let release = |version| Self {
             path: Path::new(RELEASES).join(&version),
             version,
