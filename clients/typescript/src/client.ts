@@ -42,11 +42,7 @@ import type * as Api from "./options.js";
 import { MESSAGE_OPTIONS, publishRequest } from "./publish.js";
 import { Reporter } from "./reporter.js";
 import type { Request, SubmitOptions } from "./requests/request.js";
-import {
-  Requests,
-  STATE_KEY,
-  refuseStoredRewind,
-} from "./requests/requests.js";
+import { Requests, STATE_KEY } from "./requests/requests.js";
 import { Tombstones } from "./requests/tombstones.js";
 import { Router } from "./router.js";
 import { type Settings, settingsOf } from "./settings.js";
@@ -189,8 +185,7 @@ export class OncewireClient {
         messageBytesMax: () => this.#session.messageBytesMax,
         intercept: (request, response) =>
           this.#joinRetries.intercept(request, response),
-        onOutcome: (request, response) =>
-          this.#router.onOutcome(request, response),
+        onOutcome: (request, response) => this.#onOutcome(request, response),
       },
       settings.maxOutstanding,
     );
@@ -864,7 +859,6 @@ export class OncewireClient {
     const watermark = await this.#settings.watermark?.();
     // An invalid one must throw before anything has changed.
     if (watermark) parseWatermark(watermark);
-    if (this.#settings.acknowledge === "processed") refuseStoredRewind(stored);
 
     const url = this.#urls.latest;
     this.#session.restore(stored, url);
@@ -895,6 +889,16 @@ export class OncewireClient {
       };
     });
     return { state: stored.get(STATE_KEY), pending, streams };
+  }
+
+  #onOutcome(request: Request, response: Response): void {
+    this.#router.onOutcome(request, response);
+    if (this.#settings.acknowledge !== "processed") return;
+    // The store must know that a stored join's rewind has counted before any of it
+    // is committed.
+    if (response.rewound && !request.isRejoin) {
+      this.#router.holdUntil(this.#journal.flush());
+    }
   }
 
   #takeWatermark(watermark: string): void {

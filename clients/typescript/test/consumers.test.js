@@ -406,18 +406,17 @@ describe("a consumer's rewind", CONCURRENT, () => {
     });
   }
 
-  test("that a store has yet to send is refused, and the store is unchanged", async (t) => {
+  test("that a store has yet to send repeats nothing, and is a gap", async (t) => {
     const consumer = await afterTwoOrders(t);
     await consumer.stop();
     const { store, group } = consumer;
     const frame = { type: "joinGroup", group, rewind: "100", ackId: 9 };
     await store.write(new Map([["request/9", JSON.stringify({ frame })]]));
-    const entries = await entriesOf(store);
-    await assert.rejects(consumer.start(), {
-      name: "StoreError",
-      message: /unanswered join with a rewind/,
-    });
-    assert.deepEqual(await entriesOf(store), entries);
+    await consumer.send(3);
+    await consumer.start();
+    await until("the gap", () => consumer.gaps.includes(group));
+    await consumer.send(4);
+    await consumer.assertOrders(numbers(4));
   });
 
   test("that an earlier version has begun is not overtaken by a live message", async (t) => {

@@ -8,6 +8,8 @@ import type { Context, Membership } from "./membership.js";
 
 const STORE_LOST_KEY = "storeLost";
 const BEGUN_KEY_PREFIX = "begun/";
+/** Stands for a foreign watermark whose text was not stored. It equals no watermark. */
+const UNKNOWN_WATERMARK = "unknown";
 
 /** The store remembers no further groups, and assumes the worst of them. */
 const GROUPS_MAX = 10_000;
@@ -17,7 +19,12 @@ export class Consumer {
   readonly #journal: Journal;
   /** The last watermark of another store that the application has passed. */
   #foreignWatermark: string | undefined;
-  /** The groups that have had their gap since then. */
+  /** True if the store has said that there was such a watermark, but not which. */
+  #mayBeAnyWatermark = false;
+  /**
+   * The groups that have had their gap since then. Without such a watermark, those
+   * that a client which still allowed a rewind had begun to read.
+   */
   readonly #begun = new Set<string>();
 
   constructor(journal: Journal) {
@@ -25,7 +32,14 @@ export class Consumer {
   }
 
   restore(stored: Stored): void {
-    this.#foreignWatermark = stored.get(STORE_LOST_KEY);
+    const lost = stored.get<string | true>(STORE_LOST_KEY);
+    this.#foreignWatermark = lost === true ? UNKNOWN_WATERMARK : lost;
+    if (lost === true) {
+      // The first release stored only that. It counts for this start's watermark,
+      // and any later one is new.
+      this.#mayBeAnyWatermark = true;
+      this.#journal.set(STORE_LOST_KEY, UNKNOWN_WATERMARK);
+    }
     for (const [group] of stored.list(BEGUN_KEY_PREFIX)) this.#begun.add(group);
   }
 
@@ -41,7 +55,13 @@ export class Consumer {
       this.#journal.set(BEGUN_KEY_PREFIX + group, undefined);
     }
     this.#begun.clear();
-    return true;
+    return !this.#mayBeAnyWatermark;
+  }
+
+  /** False if a rewind could bring a message that has been processed. */
+  mayRewind(group: string): boolean {
+    if (this.#foreignWatermark || this.#begun.size >= GROUPS_MAX) return false;
+    return !this.#begun.has(group);
   }
 
   /** After a foreign watermark, returns true once for each group. */

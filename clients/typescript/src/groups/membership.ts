@@ -304,6 +304,7 @@ export class Membership {
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.openMessages();
+    this.#dropRewindIfRepeating(response, reader);
     // The messages before this ack were meant for handles, or belong to the rewind
     // of this join's first try.
     const isLate = this.#joinedFor === "handles" || rewindsAgain(request);
@@ -315,6 +316,19 @@ export class Membership {
     this.consumed.noteGapIfStoreLost();
     if (response.complete === false) this.gap.note();
     this.consumed.regain();
+  }
+
+  /**
+   * A consumer can't ask for a rewind, but its store may have such a join from an
+   * earlier client. The rewind counts only in a group that it has never read.
+   */
+  #dropRewindIfRepeating(ack: Response, reader: Reader): void {
+    const { consumer } = this.#context;
+    if (!consumer || !ack.rewound) return;
+    if (consumer.mayRewind(this.name) && !reader.place) return;
+    this.#noteRewind(ack);
+    ack.rewound = 0;
+    ack.complete = false;
   }
 
   #onHandleJoinOutcome(join: Request, ack: Response, reader: Reader): void {

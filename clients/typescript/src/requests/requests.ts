@@ -10,7 +10,6 @@ import {
   OutcomeUnknownError,
   RefusedError,
   SessionLostError,
-  StoreError,
 } from "../base/errors.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type { Response, Upstream } from "../wire/frames.js";
@@ -825,14 +824,4 @@ export function failureOf(
 
 function tooLarge(bytes: number, max: number): string {
   return `the request has ${bytes} bytes, and the gateway's message_bytes_max allows ${max}`;
-}
-
-/** Throws a `StoreError` if a consumer would have to send a join with a rewind. */
-export function refuseStoredRewind(stored: Stored): void {
-  for (const [, { frame }] of stored.list<StoredRequest>(KEY_PREFIX)) {
-    if (frame.type !== "joinGroup" || frame.rewind === undefined) continue;
-    throw new StoreError(
-      'the store has an unanswered join with a rewind, which acknowledge: "processed" does not allow. Let the client that wrote the store finish that join, or use a new store',
-    );
-  }
 }
