@@ -570,7 +570,7 @@ fn a_client_with_a_watermark_refuses_a_rewind() {
             assert_refusal(with_timeout(connect).await.unwrap_err());
         }
 
-        // A client without a watermark leaves such a join in its store.
+        // A client without a watermark leaves such a join in its store. It was accepted then, so it is sent.
         let (client, _events) = Events::connect(consumer(hub, "pending")).await;
         hub.stall(Direction::ClientToServer);
         let mut join = Box::pin(client.join_with_rewind("kept.a", "20"));
@@ -579,7 +579,8 @@ fn a_client_with_a_watermark_refuses_a_rewind() {
         drop(join);
         drop(client);
         hub.cut().await;
-        let connect = consumer(hub, "pending").watermark(None).connect();
-        assert_refusal(with_timeout(connect).await.unwrap_err());
+        let (client, _events) = Events::connect(consumer(hub, "pending").watermark(None)).await;
+        let message = with_timeout(client.next_message()).await.unwrap();
+        assert_eq!(message.text(), Some("early"));
     });
 }

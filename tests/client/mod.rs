@@ -37,6 +37,7 @@ mod guide;
 mod leases;
 mod links;
 mod programs;
+mod released_stores;
 mod scripted;
 mod sockets;
 mod stores;

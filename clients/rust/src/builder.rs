@@ -17,7 +17,7 @@ use crate::settings::{Acknowledge, OUTSTANDING_MAX, Protocol, Settings};
 use crate::socket::{Dialer, UrlSource};
 use crate::store::Store;
 use crate::terms::SharedTerms;
-use crate::watermark::{REWIND_REFUSAL, Watermark, asks_for_rewind};
+use crate::watermark::Watermark;
 
 impl Client {
     /// Starts to configure a client for a client URL: the `ws` or `wss` URL of a hub, with an access token.
@@ -84,7 +84,8 @@ impl Builder {
     /// database, together with the message's effect. Pass `None` if it has saved none yet.
     ///
     /// If you call this method, even with `None`, `connect` fails unless [`Acknowledge::Processed`] is set. The client
-    /// also refuses a rewind, in a join or in its URL, because a rewind could repeat processed messages.
+    /// also refuses a rewind, in a join or in its URL, because a rewind could repeat processed messages. It
+    /// still sends such a join if an earlier client has accepted it, and left it in the store.
     ///
     /// A watermark from another store means that the messages after it were lost with that store's session. The
     /// client then reports [`Event::SessionLost`] once, and a gap in each group. A watermark from an earlier session of
@@ -231,12 +232,6 @@ impl Builder {
             Some(store) => store.load().await.map_err(Error::store)?,
             None => Snapshot::new(),
         };
-        if settings.uses_watermark && snapshot.session.requests.iter().any(asks_for_rewind) {
-            return Err(Error::invalid(
-                "store",
-                format!("it has an unanswered join with a rewind, but {REWIND_REFUSAL}"),
-            ));
-        }
         if snapshot.session.recovery.is_some() || !snapshot.session.requests.is_empty() {
             settings.protocol = snapshot.protocol;
         }

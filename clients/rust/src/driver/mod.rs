@@ -159,6 +159,7 @@ impl Driver {
         if snapshot.session.recovery.is_none() && !snapshot.session.requests.is_empty() {
             snapshot.session.recovery = snapshot.predecessors.last().cloned();
         }
+        let is_migrated = snapshot.migrate_foreign_watermark(setup.foreign_watermark.as_ref());
         let predecessors = Predecessors::new(
             Arc::clone(&setup.dialer),
             snapshot.predecessors,
@@ -172,6 +173,7 @@ impl Driver {
             EventLog::new(Arc::clone(&setup.reading)),
             capacity_for,
         );
+        session.is_dirty |= is_migrated;
         let has_foreign_watermark = setup.foreign_watermark.is_some();
         let mut driver = Self {
             client_id: snapshot.client_id,

@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::groups::StoredGroup;
 use crate::settings::Protocol;
+use crate::watermark::Watermark;
 
 /// The version of the stored format. Raise it for a change that an older client must not ignore.
 const FORMAT_VERSION: u32 = 3;
@@ -148,6 +149,20 @@ impl Snapshot {
             client_id: Uuid::new_v4(),
             ..Self::default()
         }
+    }
+
+    /// The first release stored only the connection id of a foreign watermark. That stands for `current`, the
+    /// application's foreign watermark at this start, if it is of that session. Any later one is new.
+    /// Returns true if the snapshot has changed.
+    pub(super) fn migrate_foreign_watermark(&mut self, current: Option<&Watermark>) -> bool {
+        let is_connection_id = |text: &mut String| text.parse::<Watermark>().is_err();
+        let Some(connection_id) = self.foreign_watermark.take_if(is_connection_id) else {
+            return false;
+        };
+        self.foreign_watermark = current
+            .filter(|watermark| watermark.connection_id.to_string() == connection_id)
+            .map(Watermark::to_string);
+        true
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
