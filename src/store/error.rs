@@ -36,6 +36,7 @@ pub(super) fn unknown_version<V: Into<u64>>(
         location: location.to_string(),
         stored_version,
         supported_version,
+        reader: None,
     })
 }
 
@@ -47,6 +48,14 @@ pub struct StoreError {
     pub certainty: FailureCertainty,
     /// The underlying cause.
     pub cause: StoreErrorCause,
+}
+
+/// Returns the end of the message for an unknown version.
+fn reader_advice(reader: &Option<&str>) -> String {
+    match reader {
+        Some(commit) => format!("to read it, build Oncewire from commit {commit}"),
+        None => "run the version of Oncewire that wrote it".to_owned(),
+    }
 }
 
 /// Returns the suffix of the error message, which is empty for a definite failure.
@@ -67,6 +76,14 @@ fn unfinished_advice(command: &str) -> &'static str {
 }
 
 impl StoreError {
+    /// Adds the commit that reads the data to an `UnknownVersion` error.
+    pub(super) fn readable_by(mut self, commit: Option<&'static str>) -> Self {
+        if let StoreErrorCause::UnknownVersion { reader, .. } = &mut self.cause {
+            *reader = commit;
+        }
+        self
+    }
+
     /// Returns true if the store is unusable and the process must exit: only a restart can determine what is
     /// stored. Other errors do not require a restart.
     pub fn is_fatal(&self) -> bool {
@@ -179,15 +196,18 @@ pub enum StoreErrorCause {
     /// The data has a format version that this build can't read.
     #[error(
         "{location}: format version {stored_version} is unknown; this build reads version {supported_version}. \
-         The data is unchanged: run the version of Oncewire that wrote it"
+         The data is unchanged: {}",
+        reader_advice(.reader)
     )]
     UnknownVersion {
         /// The file or stream that holds the data.
         location: String,
         /// The version of the stored data.
         stored_version: u64,
-        /// The version that this build reads.
+        /// The highest version that this build reads.
         supported_version: u64,
+        /// The commit that reads the data, if this build knows it.
+        reader: Option<&'static str>,
     },
     /// The hub does not exist.
     #[error("there is no hub {hub} in {directory}")]

@@ -196,6 +196,10 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.log.start_epoch()
     }
 
+    fn began_in_old_format(&self) -> bool {
+        self.log.began_in_old_format()
+    }
+
     fn empty_since(&self) -> Option<Time> {
         self.log.empty_since()
     }

@@ -51,7 +51,8 @@ mod hub_list;
 mod interceptor;
 mod memory;
 mod nats;
-mod steps;
+mod old_formats;
+pub(crate) mod steps;
 
 pub use blocking::BlockingPool;
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
@@ -362,6 +363,12 @@ pub trait Log: Send + Sync + 'static {
     /// nothing in stores that have no backups.
     fn start_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
         ready(Ok(())).boxed()
+    }
+
+    /// Returns true if the log was created with data directory 12 or NATS layout 8. Such a log needs an `Upgraded` record
+    /// before this build may use it. The answer stays the same after that record.
+    fn began_in_old_format(&self) -> bool {
+        false
     }
 
     /// Returns the `empty_since` time passed to [`Store::close_hub`], or `None` if records were appended

@@ -1,4 +1,4 @@
-//! Lets tests kill or signal a backup, a restore or a repair between any two of its writes.
+//! Lets tests kill or signal a backup, a restore, a repair or an upgrade between any two of its writes.
 
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::{KEY, oncewire_in, run_to_completion, serve_once};
 
-const REFUSAL: &str = "format version 12 is unknown";
+const REFUSAL: &str = "format version 11 is unknown; this build reads version 13. The data is unchanged: to read it, \
+                       build Oncewire from commit 37477e2b";
 
 /// Returns each file and folder below `directory`, with the content of the files.
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -23,10 +24,10 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     entries
 }
 
-/// Creates a directory with the version of the last builds before 0.1.0. It lacks the lock file, as a copy may.
+/// Creates a directory with the last version from before the first released commit. It lacks the lock file, as a copy may.
 fn write_old_directory(path: &Path) {
     fs::create_dir_all(path.join("hubs/chat")).unwrap();
-    fs::write(path.join("format"), "12\n12\n").unwrap();
+    fs::write(path.join("format"), "11\n11\n").unwrap();
     fs::write(path.join("hubs/chat/meta"), "checkpoints").unwrap();
     fs::write(path.join("hubs/chat/meta.tmp"), "unfinished").unwrap();
 }

@@ -20,13 +20,14 @@ use oncewire_protocol::log::{
 use oncewire_protocol::wire::HubName;
 
 use super::storage::{Backend, Storage};
-use super::{HUBS, emptied};
 use crate::support::with_timeout;
 
 /// The kinds that neither store has.
 const ABSENT_KINDS: &[&str] = &[
     // NATS deletes it after an hour by its own clock, and a gateway reads none from before its start.
     "Heartbeat",
+    // Only a hub from before directory 13 and layout 9 gets it, and each story begins with an empty store.
+    "Upgraded",
 ];
 /// The kinds that only a cluster writes or keeps. On disk, the erasure that follows `Emptied` trims it from the log.
 const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Resigned", "Emptied"];
@@ -78,6 +79,7 @@ kinds!(RECORD_KINDS, record_kind, Body, {
     "Attached" => Body::Cluster(ClusterRecord::Attached { .. }),
     "HandedOff" => Body::Cluster(ClusterRecord::HandedOff { .. }),
     "Resigned" => Body::Cluster(ClusterRecord::Resigned { .. }),
+    "Upgraded" => Body::Cluster(ClusterRecord::Upgraded { .. }),
     "Handled" => Body::Webhook(WebhookRecord::Handled { .. }),
     "Invoked" => Body::Webhook(WebhookRecord::Invoked(_)),
     "Notified" => Body::Webhook(WebhookRecord::Notified { .. }),
@@ -125,8 +127,7 @@ pub struct Contents {
 
 impl Contents {
     /// Reads a store that no gateway uses, without changing it.
-    pub async fn add(&mut self, storage: &Storage) {
-        let names = HUBS.into_iter().chain([emptied::HUB]);
+    pub async fn add(&mut self, storage: &Storage, names: impl Iterator<Item = &String>) {
         let hubs = Vec::from_iter(names.map(|hub| HubName::new(hub).unwrap()));
         if storage.backend() == Backend::Disk {
             let store = OfflineStore::open(&storage.files()).unwrap();

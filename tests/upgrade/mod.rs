@@ -1,11 +1,11 @@
 //! An upgrade keeps the data: this build goes on from the files that each release has left.
 //!
-//! `releases/VERSION` has the files of a stopped gateway and of a stopped NATS server. **They never change.** If a test
+//! `releases/FORMAT` has the files of a stopped gateway and of a stopped NATS server. **They never change.** If a test
 //! here fails, users would lose data: see "Change a stored format" in `CONTRIBUTING.md`.
 //!
 //! Each store has two hubs with the same story, which `prelude.rs` and `writer.rs` tell and `reader.rs` continues. The hub
 //! `logged` has it as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
-//! A third hub has been emptied: see `emptied.rs`.
+//! A third hub has been emptied: see `emptied.rs`. `killed.rs` has further stores, and backups.
 //!
 //! | User | Leaves |
 //! |---|---|
@@ -25,6 +25,7 @@ mod application;
 mod coverage;
 mod emptied;
 mod handler;
+mod killed;
 mod prelude;
 mod reader;
 mod release;
@@ -41,10 +42,10 @@ const HUBS: [&str; 2] = [CHECKPOINTED, "logged"];
 async fn go_on_from_each_release(backend: Backend) {
     let mut contents = coverage::Contents::default();
     for release in Release::all() {
-        let storage = Storage::unpack(backend, &release.archive(backend));
-        contents.add(&storage).await;
+        let storage = Storage::unpack(backend, &release.archive(backend.name()));
+        let notes = release.notes(backend.name());
+        contents.add(&storage, notes.hubs.keys()).await;
 
-        let notes = release.notes(backend);
         let handler = Handler::start().await;
         let mut command = storage.serve("new", &release.settings(), &handler);
         command.env("ONCEWIRE_TEST_CLOCK_SECONDS", notes.stopped_at.to_string());
@@ -54,8 +55,10 @@ async fn go_on_from_each_release(backend: Backend) {
             reader::read(&application, &notes.hubs[hub], &handler).await;
         }
         let hub = emptied::HUB;
-        let application = application::Application::new(gateway.address, hub, notes.stopped_at);
-        emptied::read(&application, &notes.hubs[hub]).await;
+        if let Some(hub_notes) = notes.hubs.get(hub) {
+            let application = application::Application::new(gateway.address, hub, notes.stopped_at);
+            emptied::read(&application, hub_notes).await;
+        }
         gateway.stop().await;
     }
     contents.expect_complete(backend);
@@ -79,12 +82,14 @@ fn the_files_of_releases_are_unchanged() {
 
 /// Takes about five minutes, most of them waiting for ids to grow old and for checkpoints.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "adds the files of this version; run by hand, once for each release"]
-async fn manual_write_the_files_of_this_version() {
-    let draft = Release::draft(env!("CARGO_PKG_VERSION"));
+#[ignore = "adds the files of this build's format; run by hand, once for each released format"]
+async fn manual_write_the_files_of_this_format() {
+    let draft = Release::draft();
     tokio::join!(
         writer::write(Backend::Disk, &draft),
         writer::write(Backend::Nats, &draft)
     );
+    killed::write(Backend::Disk, &draft).await;
+    killed::write(Backend::Nats, &draft).await;
     draft.publish();
 }

@@ -5,11 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
+use oncewire::store::{DIRECTORY_VERSION, NATS_LAYOUT_VERSION};
+use oncewire_protocol::log::RECORD_VERSION;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::storage::Backend;
 use crate::support::Socket;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/releases");
@@ -32,6 +33,8 @@ pub struct HubNotes {
     pub sessions: BTreeMap<String, (String, String)>,
     /// The messages that Ann has received and not acknowledged.
     pub unacknowledged: Vec<Value>,
+    /// The messages that each user of `killed.rs` has received and not acknowledged.
+    pub received: BTreeMap<String, Vec<Value>>,
     /// Bob's requests, each with its ack.
     pub executed: Vec<(Value, Value)>,
     /// The responses to `GET` requests, by path, without the properties that change with time.
@@ -58,49 +61,55 @@ impl HubNotes {
     }
 }
 
-/// The files of one version.
+/// The files of one released format.
 pub struct Release {
-    version: String,
+    /// The folder's name, such as `directory-13-layout-9`.
+    pub name: String,
     path: PathBuf,
 }
 
 impl Release {
     /// Returns the releases in the list of checksums.
     pub fn all() -> Vec<Self> {
-        let mut versions = listed_versions();
-        versions.dedup();
-        assert_eq!(versions.first().map(String::as_str), Some("directory-13-layout-9"));
-        let release = |version| Self {
-            path: Path::new(RELEASES).join(&version),
-            version,
-        };
-        versions.into_iter().map(release).collect()
+        let mut names = listed_releases();
+        names.dedup();
+        assert_eq!(
+            names[..2],
+            ["directory-12-layout-8", "directory-13-layout-9"]
+        );
+        names.iter().map(|name| Self::named(name)).collect()
     }
 
-    /// Begins a release in a temporary folder. Panics if that version has ever been written.
-    pub fn draft(version: &str) -> Self {
-        let is_listed = listed_versions().iter().any(|listed| listed == version);
+    pub fn named(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            path: Path::new(RELEASES).join(name),
+        }
+    }
+
+    /// Begins the release of this build's format in a temporary folder. Panics if that format has ever been written.
+    pub fn draft() -> Self {
+        let name = format!(
+            "directory-{DIRECTORY_VERSION}-layout-{NATS_LAYOUT_VERSION}-records-{RECORD_VERSION}"
+        );
         assert!(
-            !is_listed && !Path::new(RELEASES).join(version).exists(),
-            "the files of {version} are never written again: raise the version in Cargo.toml"
+            !listed_releases().contains(&name) && !Path::new(RELEASES).join(&name).exists(),
+            "the files of {name} are never written again"
         );
         let path = tempfile::tempdir().unwrap().keep();
         fs::write(path.join(SETTINGS), include_str!("settings.toml")).unwrap();
-        Self {
-            version: version.to_owned(),
-            path,
-        }
+        Self { name, path }
     }
 
     /// Moves a draft into `releases`, and adds its checksums.
     pub fn publish(self) {
-        let folder = Path::new(RELEASES).join(&self.version);
+        let folder = Path::new(RELEASES).join(&self.name);
         fs::create_dir_all(&folder).unwrap();
         for name in file_names(&self.path) {
             fs::copy(self.path.join(&name), folder.join(name)).unwrap();
         }
         fs::remove_dir_all(self.path).unwrap();
-        let list = listed_checksums() + &checksums_of(&self.version);
+        let list = listed_checksums() + &checksums_of(&self.name);
         fs::write(Path::new(RELEASES).join(CHECKSUMS), list).unwrap();
     }
 
@@ -108,35 +117,35 @@ impl Release {
         fs::read_to_string(self.path.join(SETTINGS)).unwrap()
     }
 
-    pub fn archive(&self, backend: Backend) -> PathBuf {
-        self.path.join(format!("{}.tar.gz", backend.name()))
+    pub fn archive(&self, store: &str) -> PathBuf {
+        self.path.join(format!("{store}.tar.gz"))
     }
 
-    pub fn notes(&self, backend: Backend) -> Notes {
-        serde_json::from_slice(&fs::read(self.notes_path(backend)).unwrap()).unwrap()
+    pub fn notes(&self, store: &str) -> Notes {
+        serde_json::from_slice(&fs::read(self.notes_path(store)).unwrap()).unwrap()
     }
 
-    pub fn save_notes(&self, backend: Backend, notes: &Notes) {
+    pub fn save_notes(&self, store: &str, notes: &Notes) {
         let text = serde_json::to_string(notes).unwrap();
-        fs::write(self.notes_path(backend), text + "\n").unwrap();
+        fs::write(self.notes_path(store), text + "\n").unwrap();
     }
 
-    fn notes_path(&self, backend: Backend) -> PathBuf {
-        self.path.join(format!("{}.json", backend.name()))
+    fn notes_path(&self, store: &str) -> PathBuf {
+        self.path.join(format!("{store}.json"))
     }
 }
 
 /// Asserts that `releases` has exactly the files that are listed.
 pub fn expect_unchanged() {
-    let mut versions = Vec::new();
+    let mut releases = Vec::new();
     let mut actual = String::new();
-    for Release { version, .. } in Release::all() {
-        actual += &checksums_of(&version);
-        versions.push(version);
+    for release in Release::all() {
+        actual += &checksums_of(&release.name);
+        releases.push(release.name);
     }
     assert_eq!(actual, listed_checksums(), "restore the files with git");
     for name in file_names(Path::new(RELEASES)) {
-        assert!(name == CHECKSUMS || versions.contains(&name), "{name}");
+        assert!(name == CHECKSUMS || releases.contains(&name), "{name}");
     }
 }
 
@@ -144,23 +153,23 @@ fn listed_checksums() -> String {
     fs::read_to_string(Path::new(RELEASES).join(CHECKSUMS)).unwrap_or_default()
 }
 
-/// Returns the version of each listed file.
-fn listed_versions() -> Vec<String> {
-    let mut versions = Vec::new();
+/// Returns the release of each listed file.
+fn listed_releases() -> Vec<String> {
+    let mut releases = Vec::new();
     for line in listed_checksums().lines() {
         let (_, path) = line.split_once("  ").unwrap();
-        let (version, _) = path.split_once('/').unwrap();
-        versions.push(version.to_owned());
+        let (release, _) = path.split_once('/').unwrap();
+        releases.push(release.to_owned());
     }
-    versions
+    releases
 }
 
-fn checksums_of(version: &str) -> String {
-    let folder = Path::new(RELEASES).join(version);
+fn checksums_of(release: &str) -> String {
+    let folder = Path::new(RELEASES).join(release);
     let mut lines = String::new();
     for name in file_names(&folder) {
         let digest = Sha256::digest(fs::read(folder.join(&name)).unwrap());
-        lines += &format!("{}  {version}/{name}\n", HEXLOWER.encode(&digest));
+        lines += &format!("{}  {release}/{name}\n", HEXLOWER.encode(&digest));
     }
     lines
 }

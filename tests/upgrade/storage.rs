@@ -51,7 +51,7 @@ impl Storage {
             nats.wipe(0).unwrap();
         }
         fs::create_dir(storage.files()).unwrap();
-        storage.tar("-xozf", archive, &[]);
+        tar("-xozf", archive, &storage.files(), &[]);
         if let Some(nats) = &mut storage.nats {
             nats.restart_all().unwrap();
         }
@@ -65,18 +65,44 @@ impl Storage {
             nats.stop(0).unwrap();
         }
         // The ballast is up to 256 MiB of zeros, which a gateway writes again.
-        self.tar("-czf", archive, &["--exclude", "ballast", "."]);
+        tar(
+            "-czf",
+            archive,
+            &self.files(),
+            &["--exclude", "ballast", "."],
+        );
+    }
+
+    /// Writes a backup of the store to `archive`.
+    pub fn pack_backup(&self, archive: &Path) {
+        tar("-czf", archive, &self.back_up(), &["."]);
+    }
+
+    /// Backs up the store, and returns the backup's directory.
+    fn back_up(&self) -> PathBuf {
+        let backup = self.directory.path().join("backup");
+        let mut command = self.log_command("backup");
+        expect_success(command.arg("--to").arg(&backup));
+        backup
+    }
+
+    /// Restores a backup into this empty store, at the Unix time `now_seconds`.
+    pub fn restore(&self, backup: &Path, now_seconds: i64) {
+        let mut command = self.log_command("restore");
+        command.env("ONCEWIRE_TEST_CLOCK_SECONDS", now_seconds.to_string());
+        expect_success(command.args(["--create", "--from"]).arg(backup));
+    }
+
+    fn log_command(&self, name: &str) -> std::process::Command {
+        let mut command = std::process::Command::new(BINARY);
+        command.args(["log", name, "--config"]);
+        command.arg(self.write_config(""));
+        command
     }
 
     /// Replaces the data directory with a backup of it.
     pub fn restore_from_backup(&self) {
-        let backup = self.directory.path().join("backup");
-        let mut command = std::process::Command::new(BINARY);
-        command.args(["log", "backup"]);
-        command.arg("--data-dir").arg(self.files());
-        command.arg("--to").arg(&backup);
-        let output = command.output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        let backup = self.back_up();
         fs::remove_dir_all(self.files()).unwrap();
         fs::rename(backup, self.files()).unwrap();
         // A gateway's first start drops the backup's list of hubs. With the list, `lose_pages` would look like an
@@ -156,13 +182,17 @@ impl Storage {
         fs::write(&path, text).unwrap();
         path
     }
+}
 
-    fn tar(&self, operation: &str, archive: &Path, arguments: &[&str]) {
-        let mut command = std::process::Command::new("tar");
-        command.arg(operation).arg(archive);
-        command.arg("-C").arg(self.files()).args(arguments);
-        assert!(command.status().unwrap().success(), "{command:?}");
-    }
+fn tar(operation: &str, archive: &Path, directory: &Path, arguments: &[&str]) {
+    let mut command = std::process::Command::new("tar");
+    command.arg(operation).arg(archive);
+    expect_success(command.arg("-C").arg(directory).args(arguments));
+}
+
+fn expect_success(command: &mut std::process::Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
 }
 
 /// Lets the heartbeats expire now. NATS would delete them after an hour by its own clock, which no test can set, and the

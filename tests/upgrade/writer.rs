@@ -68,8 +68,8 @@ pub async fn write(backend: Backend, release: &Release) {
         hubs: BTreeMap::from(hubs),
     };
     notes.hubs.insert(emptied::HUB.to_owned(), emptied_notes);
-    release.save_notes(backend, &notes);
-    storage.pack(&release.archive(backend)).await;
+    release.save_notes(backend.name(), &notes);
+    storage.pack(&release.archive(backend.name())).await;
 }
 
 /// What happens in one hub.

@@ -1,7 +1,7 @@
 /**
  * The format of a store. `fixtures/store-N` is a file store of version N, as a
  * client leaves it that is killed while it is offline. Never regenerate one.
- * Release 0.1.0 writes version 5, so every later release must read that.
+ * Released commits write version 5, so every later build must read that.
  */
 import assert from "node:assert/strict";
 import { once } from "node:events";

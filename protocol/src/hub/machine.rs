@@ -171,6 +171,18 @@ impl Hub {
         )
     }
 
+    /// Returns the record that takes over a log from a build with data directory 12 or NATS layout 8.
+    ///
+    /// The driver appends it right before its start record, unless [`Hub::is_upgraded`] holds. `writer` must be an id that no
+    /// gateway has, because the start record takes the first key of the driver's own boot. `time` is that of the log's last
+    /// record.
+    pub fn upgraded_record(writer: BootId, time: Time, notify_disconnected: bool) -> Record {
+        let upgraded = ClusterRecord::Upgraded {
+            notify_disconnected,
+        };
+        start_record(writer, time, Body::Cluster(upgraded))
+    }
+
     /// Sets the observer that selects the records to trace from now on.
     pub fn set_observer(&mut self, observer: Box<dyn Observer>) {
         self.observer = Some(observer);

@@ -18,7 +18,7 @@ use crate::engine::handle::HandleState;
 use crate::engine::scanner::Scanner;
 use crate::engine::task::{HubMessage, HubTask, SpawnedTask, StartEvent};
 use crate::engine::{Engine, FatalError, HubClock, HubHandle, HubUnavailable, hub_config};
-use crate::store::{Log, StoreError, StoreErrorCause};
+use crate::store::{Log, StoreError, StoreErrorCause, steps};
 
 /// The maximum number of attempts to restore and fold a shared log. The hub's leader may replace the
 /// checkpoints and trim the log during an attempt.
@@ -41,6 +41,8 @@ struct ReplayedHub {
     nodes: Vec<NodeCheckpoint>,
     /// True if the application gets a `disconnected` event for each session that the start record ends.
     notify_disconnected: bool,
+    /// True if the log has an old format, and no `Upgraded` record yet.
+    needs_upgrade: bool,
 }
 
 impl Engine {
@@ -187,6 +189,7 @@ impl Engine {
             last_log_time: summary.time,
             nodes: summary.nodes,
             notify_disconnected,
+            needs_upgrade: log.began_in_old_format() && !summary.is_upgraded,
         })
     }
 
@@ -206,6 +209,7 @@ impl Engine {
             return std::future::pending().await;
         }
         let epoch = hub.log.epoch().await?;
+        hub.upgrade().await?;
         hub.append_node_started(node, hub.end).await?;
         if let Err(error) = hub.wait_until_node_joined(node).await {
             if let HubUnavailable::Log(error) = &error
@@ -228,9 +232,23 @@ impl Engine {
 }
 
 impl ReplayedHub {
+    /// Appends the `Upgraded` record if the log needs it. Call it before the start record.
+    async fn upgrade(&self) -> Result<(), StoreError> {
+        if !self.needs_upgrade {
+            return Ok(());
+        }
+        let writer = BootId(rand::random());
+        let record = Hub::upgraded_record(writer, self.last_log_time, self.notify_disconnected);
+        self.log.append(vec![Arc::new(record)]).await?;
+        steps::reach();
+        tracing::info!(hub = %self.name, "upgraded the hub's stored data, which older builds can no longer read");
+        Ok(())
+    }
+
     /// Starts a hub whose log no other gateway writes. If the log comes from a backup, the start record ends
     /// all sessions, and a new epoch is started.
     async fn start_alone(mut self) -> Result<HubHandle, HubUnavailable> {
+        self.upgrade().await?;
         let now = self.clock.start(self.last_log_time);
         let downtime_ms = self.clock.downtime_ms(self.last_log_time);
         let mut backup_epoch = None;

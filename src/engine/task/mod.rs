@@ -147,6 +147,8 @@ pub(super) struct ReplaySummary {
     pub time: Time,
     /// The gateways that have joined the log, including those that are gone.
     pub nodes: Vec<NodeCheckpoint>,
+    /// See [`Hub::is_upgraded`].
+    pub is_upgraded: bool,
 }
 
 /// A finished append: its id, its timing and its result.
@@ -716,6 +718,7 @@ impl HubTask {
                     self.report_start(StartEvent::Replayed(ReplaySummary {
                         time: hub.time(),
                         nodes: hub.nodes(),
+                        is_upgraded: hub.is_upgraded(),
                     }));
                 }
                 Output::Live => {

@@ -24,7 +24,7 @@ use super::segments;
 use super::space::BALLAST_FILE;
 use crate::no_links;
 use crate::store::error::{Result, definite, unknown_version};
-use crate::store::{StoreError, StoreErrorCause, hub_list};
+use crate::store::{StoreError, StoreErrorCause, hub_list, old_formats, steps};
 
 const LOCK_FILE: &str = "lock";
 const FORMAT_FILE: &str = "format";
@@ -56,9 +56,11 @@ const REMOVED_FILE: &str = "removed";
 /// that it copies them to backups.
 const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
-/// The data directory version that this build reads and writes. It describes the layout of the files. Records
-/// and checkpoints have separate format versions, which are meaningful only within one directory version.
+/// The data directory version that this build writes. It describes the layout of the files. Records and checkpoints have
+/// separate format versions.
 pub const DIRECTORY_VERSION: u64 = 13;
+/// The oldest version that this build reads. It has the same layout, but its hubs need an `Upgraded` record.
+const OLD_DIRECTORY_VERSION: u64 = 12;
 
 const SECRET_BYTES: usize = 32;
 const COPY_ADVICE: &str = "Copy the backup again";
@@ -91,7 +93,7 @@ pub enum RestorePhase {
 }
 
 impl DataDirectory {
-    /// Opens and locks a directory for writing, creating it if necessary. Checks its version, deletes
+    /// Opens and locks a directory for writing, creating it if necessary. Checks and raises its version, deletes
     /// leftover temporary files, and completes interrupted hub removals.
     pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
         check_directory_version(path)?;
@@ -134,8 +136,20 @@ impl DataDirectory {
             }
         }
         directory.disk.sync_directory(path).with_path(path)?;
+        directory.raise_version()?;
         directory.finish_removals()?;
         Ok(directory)
+    }
+
+    /// Makes an older build refuse the directory, before it gets any file that such a build can't read.
+    fn raise_version(&self) -> Result<()> {
+        if let Some(format) = read_format(&self.path)
+            && format.version < DIRECTORY_VERSION
+        {
+            write_format(&*self.disk, &self.path, format.hubs)?;
+            steps::reach();
+        }
+        Ok(())
     }
 
     /// Makes a new directory and its `format` durable.
@@ -662,7 +676,7 @@ impl Drop for DataDirectory {
     }
 }
 
-/// Checks that `directory` is not a data directory of another version. It takes no lock and creates no file.
+/// Checks that `directory` is not a data directory of a version that this build can't read. It takes no lock and creates no file.
 ///
 /// # Errors
 /// Fails with `UnknownVersion` if it is. A directory that is missing or damaged passes.
@@ -674,14 +688,12 @@ pub fn check_directory_version(directory: &Path) -> Result<()> {
 }
 
 fn check_version(path: &Path, format: &Format) -> Result<()> {
-    if format.version != DIRECTORY_VERSION {
-        return Err(unknown_version(
-            path.display(),
-            format.version,
-            DIRECTORY_VERSION,
-        ));
+    let version = format.version;
+    if (OLD_DIRECTORY_VERSION..=DIRECTORY_VERSION).contains(&version) {
+        return Ok(());
     }
-    Ok(())
+    let error = unknown_version(path.display(), version, DIRECTORY_VERSION);
+    Err(error.readable_by(old_formats::directory_reader(version)))
 }
 
 /// Returns true if `path` is a data directory, even a damaged one.

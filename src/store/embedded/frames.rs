@@ -4,7 +4,7 @@
 //! ```text
 //! file header                                 frame
 //! byte 0..4    `OWFR`                         byte 0..8    the file's id
-//! byte 4..8    format version, now 4          byte 8..16   the number of its first item
+//! byte 4..8    format version, now 8          byte 8..16   the number of its first item
 //! byte 8..16   the file's id, random          byte 16..20  its count of items
 //! byte 16..32  a label, set by the caller     byte 20..24  the length of its payload
 //! byte 32..40  XXH3 of bytes 0..32            then         the payload, and the XXH3 of all before it
@@ -36,6 +36,8 @@ const MAGIC: &[u8; 4] = b"OWFR";
 /// Raise it with the directory's version, unless the files stay readable. Otherwise a repair that replaces a lost `format`
 /// file would accept old files.
 const VERSION: u32 = 8;
+/// The version of the files that were created in a data directory of version 12. They have the same layout.
+const OLD_VERSION: u32 = 7;
 pub const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;
 /// The size of the checksum that ends a file header and each frame.
@@ -134,6 +136,8 @@ pub struct FrameFile {
     pub label: [u64; 2],
     pub file: Arc<dyn DiskFile>,
     pub id: u64,
+    /// True if the header had `OLD_VERSION` when the file was opened.
+    pub has_old_version: bool,
 }
 
 /// Returns a file that has just been `opened`. A missing file counts as damaged.
@@ -170,7 +174,7 @@ impl FrameFile {
         }
         let mut fields = &header[MAGIC.len()..];
         let version = fields.get_u32_le();
-        if version != VERSION {
+        if !(OLD_VERSION..=VERSION).contains(&version) {
             return Err(unknown_version(path.display(), version, VERSION));
         }
         Ok(Arc::new(Self {
@@ -178,6 +182,7 @@ impl FrameFile {
             file,
             id: fields.get_u64_le(),
             label: [fields.get_u64_le(), fields.get_u64_le()],
+            has_old_version: version == OLD_VERSION,
         }))
     }
 
@@ -205,6 +210,7 @@ impl FrameFile {
             label: [0; 2],
             file,
             id,
+            has_old_version: false,
         })
     }
 
@@ -405,6 +411,7 @@ impl FrameWriter {
             label,
             file,
             id,
+            has_old_version: false,
         });
         Ok(Self::new(file, Cursor::first(first_number)))
     }

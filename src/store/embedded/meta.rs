@@ -61,6 +61,10 @@ pub struct State {
     pub empty_since: Option<u64>,
     /// Where the log's unsynced writes are. `None` if there can be none.
     pub unsynced: Option<WriteCache>,
+    /// True if the log was created in a data directory of version 12. At first only the file's header shows that, but a
+    /// compaction replaces the header.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub began_in_old_format: bool,
 }
 
 impl State {
@@ -74,6 +78,7 @@ impl State {
             synced_end: None,
             empty_since: None,
             unsynced: None,
+            began_in_old_format: false,
         }
     }
 
@@ -256,10 +261,13 @@ impl StoredMeta {
             Some(state) => Some(state.epoch),
             None => serde_json::from_slice(&encoded_state).ok(),
         };
+        let has_state = state.is_some();
+        let mut state = state.unwrap_or_else(State::new);
+        state.began_in_old_format |= file.has_old_version;
         Ok(Self {
             epoch: epoch.map(LogEpoch),
-            has_state: state.is_some(),
-            state: state.unwrap_or_else(State::new),
+            has_state,
+            state,
             damage,
             is_whole,
             tail_bytes: reader.tail_bytes()?,

@@ -85,11 +85,11 @@ impl NatsCluster {
         boot: BootId,
     ) -> Result<BoxFuture<'static, ()>> {
         let own_probes = client
-            .subscribe(self.probe_subject(Some(boot)))
+            .subscribe(probe_subject(&self.connection, Some(boot)))
             .await
             .map_err(transient)?;
         let broadcast_probes = client
-            .subscribe(self.probe_subject(None))
+            .subscribe(probe_subject(&self.connection, None))
             .await
             .map_err(transient)?;
         let client = client.clone();
@@ -105,28 +105,42 @@ impl NatsCluster {
             }
         }))
     }
+}
 
-    /// Probes the given boot, or any gateway if `boot` is `None`.
-    pub fn send_probe(&self, boot: Option<BootId>) -> BoxFuture<'static, ProbeResult> {
-        let connection = Arc::clone(&self.connection);
-        let subject = self.probe_subject(boot);
-        async move {
-            let response = timeout(PROBE_TIMEOUT, connection.requester.ask(subject)).await;
-            let Ok(Some(response)) = response else {
-                return ProbeResult::Unknown;
-            };
-            match response.status {
-                Some(StatusCode::NO_RESPONDERS) => ProbeResult::NoResponders,
-                _ => ProbeResult::Alive,
-            }
+/// See [`NatsStore::has_gateways`](super::NatsStore::has_gateways).
+pub async fn has_gateways(connection: &Arc<Connection>) -> bool {
+    let attempt = || async {
+        match send_probe(connection, None).await {
+            ProbeResult::Unknown => Err(transient("a probe got no response")),
+            probe => Ok(probe == ProbeResult::Alive),
         }
-        .boxed()
-    }
+    };
+    connection.with_retries(attempt).await.unwrap_or(true)
+}
 
-    fn probe_subject(&self, boot: Option<BootId>) -> String {
-        let token = boot.map_or("any".to_owned(), |boot| format!("{:032x}", boot.0));
-        self.connection.settings.subject(&format!("node.{token}"))
+/// Probes the given boot, or any gateway if `boot` is `None`.
+pub fn send_probe(
+    connection: &Arc<Connection>,
+    boot: Option<BootId>,
+) -> BoxFuture<'static, ProbeResult> {
+    let connection = Arc::clone(connection);
+    let subject = probe_subject(&connection, boot);
+    async move {
+        let response = timeout(PROBE_TIMEOUT, connection.requester.ask(subject)).await;
+        let Ok(Some(response)) = response else {
+            return ProbeResult::Unknown;
+        };
+        match response.status {
+            Some(StatusCode::NO_RESPONDERS) => ProbeResult::NoResponders,
+            _ => ProbeResult::Alive,
+        }
     }
+    .boxed()
+}
+
+fn probe_subject(connection: &Connection, boot: Option<BootId>) -> String {
+    let token = boot.map_or("any".to_owned(), |boot| format!("{:032x}", boot.0));
+    connection.settings.subject(&format!("node.{token}"))
 }
 
 impl Cluster for NatsCluster {
@@ -135,7 +149,7 @@ impl Cluster for NatsCluster {
     }
 
     fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult> {
-        self.send_probe(Some(boot))
+        send_probe(&self.connection, Some(boot))
     }
 
     fn recent_offset(&self) -> Offset {

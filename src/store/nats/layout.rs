@@ -15,11 +15,15 @@ use super::client::space::StreamBudget;
 use super::client::stream::{Stream, StreamInfo};
 use super::errors::misconfigured;
 use super::settings::{NatsSettings, hub_token, key_stream_of, set_subject};
-use crate::store::StoreErrorCause;
 use crate::store::error::{Result, unknown_version};
+use crate::store::{StoreErrorCause, old_formats};
 
 /// The version of this layout, kept in each stream's metadata.
 pub const NATS_LAYOUT_VERSION: u64 = 9;
+/// The oldest version that this build reads: see `upgrade.rs`.
+const OLD_LAYOUT_VERSION: u64 = 8;
+/// The key of the version in a stream's metadata.
+pub const VERSION_KEY: &str = "format";
 /// The age at which NATS deletes a heartbeat.
 const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.
@@ -154,7 +158,7 @@ impl StreamKind {
             headers_only: false,
         };
         let metadata = [
-            ("format", NATS_LAYOUT_VERSION.to_string()),
+            (VERSION_KEY, NATS_LAYOUT_VERSION.to_string()),
             ("epoch", format!("{:032x}", epoch.0)),
         ];
         Config {
@@ -354,7 +358,7 @@ impl StreamKind {
 }
 
 /// Like [`StreamKind::ensure`] for the key-value stream, which must come before all others. If it is missing and any
-/// other stream has another layout version, fails without creating it.
+/// other stream has an unknown layout version, fails without creating it.
 pub async fn ensure_keys(connection: &Arc<Connection>) -> Result<StreamInfo> {
     if StreamKind::Keys.stream(connection).info().await?.is_none() {
         let mut kinds = vec![StreamKind::Heartbeats, StreamKind::Checkpoints];
@@ -430,18 +434,24 @@ pub fn generation_of(info: &StreamInfo) -> u64 {
         .unwrap_or(0)
 }
 
-/// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.
+/// Returns true if a stream has the oldest layout version that this build reads.
+pub fn has_old_layout(info: &StreamInfo) -> bool {
+    info.config.metadata.get(VERSION_KEY) == Some(&OLD_LAYOUT_VERSION.to_string())
+}
+
+/// Returns a stream's epoch. Fails if the stream has an unknown layout version or was not created by Oncewire.
 pub fn epoch_of(info: &StreamInfo) -> Result<LogEpoch> {
     let location = format!("NATS stream {}", info.config.name);
     let entry = |key: &str| info.config.metadata.get(key).map_or("", String::as_str);
     match (
-        entry("format").parse(),
+        entry(VERSION_KEY).parse(),
         u128::from_str_radix(entry("epoch"), 16),
     ) {
-        (Ok(NATS_LAYOUT_VERSION), Ok(epoch)) => Ok(LogEpoch(epoch)),
-        (Ok(version), _) if version != NATS_LAYOUT_VERSION => {
-            Err(unknown_version(location, version, NATS_LAYOUT_VERSION))
+        (Ok(version), _) if !(OLD_LAYOUT_VERSION..=NATS_LAYOUT_VERSION).contains(&version) => {
+            let error = unknown_version(location, version, NATS_LAYOUT_VERSION);
+            Err(error.readable_by(old_formats::nats_reader(version)))
         }
+        (Ok(_), Ok(epoch)) => Ok(LogEpoch(epoch)),
         _ => Err(misconfigured(format!(
             "{location} was not created by Oncewire: choose another nats_prefix"
         ))),

@@ -17,7 +17,7 @@ use super::client::router::Route;
 use super::client::stream::StreamInfo;
 use super::definitions::DefinedMark;
 use super::errors::transient;
-use super::layout::{StreamKind, epoch_of, live_subject};
+use super::layout::{StreamKind, epoch_of, has_old_layout, live_subject};
 use super::losses::LossTracker;
 use super::pages::Pages;
 use super::records::batcher::Batcher;
@@ -40,6 +40,7 @@ pub struct NatsLog {
     checkpoint_sets: Arc<CheckpointSets>,
     defined_mark: Arc<DefinedMark>,
     pub pages: Arc<Pages>,
+    has_old_layout: bool,
     /// The time at which `fetch_end` last asked the stream's leader for the last sequence, and the sequence
     /// that the leader reported. Locked while a request is in flight.
     last_end_query: Arc<Mutex<Option<(Instant, u64)>>>,
@@ -84,6 +85,7 @@ impl NatsLog {
             checkpoint_sets,
             defined_mark: Arc::new(DefinedMark::new(connection, epoch)),
             pages: Arc::new(Pages::new(connection, page_subject)),
+            has_old_layout: has_old_layout(info),
             last_end_query: Arc::default(),
         }))
     }
@@ -217,6 +219,10 @@ impl Log for NatsLog {
 
     fn is_shared(&self) -> bool {
         true
+    }
+
+    fn began_in_old_format(&self) -> bool {
+        self.has_old_layout
     }
 
     fn bytes_max(&self) -> u64 {

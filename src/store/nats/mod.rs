@@ -29,6 +29,7 @@ mod placement;
 mod records;
 mod restore;
 mod settings;
+mod upgrade;
 mod validation;
 
 pub use key_value::Replacement;
@@ -47,12 +48,12 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
 use super::error::{Result, definite};
-use super::{Cluster, Log, ProbeResult, Store, StoreError, StoreErrorCause};
+use super::{Cluster, Log, Store, StoreError, StoreErrorCause};
 use client::connection::Connection;
 use client::stream::{Stream, StreamInfo};
 use client::{failover, payload_limit};
 use cluster::NatsCluster;
-use errors::{misconfigured, transient};
+use errors::misconfigured;
 use key_value::KeyValueStore;
 use layout::StreamKind;
 use log::NatsLog;
@@ -146,13 +147,7 @@ impl NatsStore {
     /// Returns true if a gateway may be running: one answers a probe, or all probes fail or time out. Returns
     /// false only if NATS reports that no gateway listens for probes.
     pub async fn has_gateways(&self) -> bool {
-        let attempt = || async {
-            match self.cluster.send_probe(None).await {
-                ProbeResult::Unknown => Err(transient("a probe got no response")),
-                probe => Ok(probe == ProbeResult::Alive),
-            }
-        };
-        self.connection.with_retries(attempt).await.unwrap_or(true)
+        cluster::has_gateways(&self.connection).await
     }
 
     async fn connect_with(
@@ -177,7 +172,7 @@ impl NatsStore {
             .with_retries(|| validation::check_servers(&connection))
             .await?;
         let keys = connection
-            .with_retries(|| layout::ensure_keys(&connection))
+            .with_retries(|| upgrade::ensure_upgraded_keys(&connection))
             .await?;
         connection
             .with_retries(|| StreamKind::Checkpoints.ensure(&connection))

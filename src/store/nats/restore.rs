@@ -31,7 +31,7 @@ use super::client::stream::Stream;
 use super::definitions::DefinedMark;
 use super::errors::transient;
 use super::key_value::{KeyValueStore, Replacement, Restoring, defined_key};
-use super::layout::{StreamKind, ensure_keys, epoch_of};
+use super::layout::{StreamKind, epoch_of};
 use super::log::NatsLog;
 use super::losses::LossTracker;
 use super::pages::Pages;
@@ -39,7 +39,7 @@ use super::records::read_cache::ReadCache;
 use super::records::record_batch::{BatchHeader, EncodedRecords, offset_of, sequence_of};
 use super::records::tail::Reader;
 use super::settings::{NatsSettings, Timeouts};
-use super::{placement, validation};
+use super::{placement, upgrade, validation};
 use crate::store::error::{Result, definite};
 use crate::store::{
     CheckpointChange, CheckpointStream, Log, LogReader, RESTORE_COMMAND, RestoreState,
@@ -84,7 +84,7 @@ impl NatsStore {
     }
 
     async fn prepare_to_restore(connection: Arc<Connection>) -> Result<Self> {
-        let keys = connection.with_retries(|| ensure_keys(&connection));
+        let keys = connection.with_retries(|| upgrade::ensure_upgraded_keys(&connection));
         let keys = keys.await?;
         if keys.state.last_seq == 0 {
             // A gateway would take a stream that has entries, but no secret, for one that has lost it.

@@ -359,6 +359,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Cluster(ClusterRecord::NodeStarted(_)) => "started",
             Body::Cluster(ClusterRecord::NodeGone(_)) => "gone",
             Body::Cluster(ClusterRecord::Resigned { .. }) => "resigned",
+            Body::Cluster(ClusterRecord::Upgraded { .. }) => "upgraded",
             Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat",
             Body::Cluster(ClusterRecord::Attached {
                 renewal: Some(_), ..

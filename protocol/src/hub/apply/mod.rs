@@ -11,6 +11,7 @@ pub mod recipients;
 pub mod scheduler;
 pub mod sessions;
 pub mod trace;
+pub mod upgrade;
 
 use std::sync::Arc;
 

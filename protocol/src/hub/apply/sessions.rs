@@ -1,5 +1,6 @@
 //! Applies the records that open sessions, publish to them, and move them from one boot to another.
 
+use super::upgrade;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::features::{Features, routes};
 use crate::hub::state::context::{ApplyContext, Change, EndCause};
@@ -86,6 +87,9 @@ pub fn apply_cluster_record(
             }
         }
         ClusterRecord::HandedOff { handoffs } => apply_handed_off(ctx, handoffs),
+        ClusterRecord::Upgraded {
+            notify_disconnected,
+        } => upgrade::apply_upgraded(ctx, *notify_disconnected),
         // A heartbeat is never in a hub's log.
         ClusterRecord::Heartbeat(_) => {}
     }

@@ -24,6 +24,8 @@ pub struct LogState {
     pub emptied_at: Option<Offset>,
     /// The fold's time when the hub was last emptied, if it has ever been.
     pub emptied_time: Option<Time>,
+    /// True once an `Upgraded` record has taken effect.
+    pub is_upgraded: bool,
     /// The fold's time.
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
@@ -61,6 +63,7 @@ impl LogState {
             erasure_requests: 0,
             emptied_time: stored.emptied_time,
             emptied_at: stored.emptied_at,
+            is_upgraded: stored.is_upgraded,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
             appends: AppendDedup::restore(&stored.proposers),
@@ -71,6 +74,7 @@ impl LogState {
         checkpoint.time = self.time;
         checkpoint.emptied_time = self.emptied_time;
         checkpoint.emptied_at = self.emptied_at;
+        checkpoint.is_upgraded = self.is_upgraded;
         checkpoint.nodes = self.nodes.to_checkpoint();
         checkpoint.resignation = self.nodes.resignation();
         checkpoint.proposers = self.appends.to_checkpoint();
@@ -93,8 +97,8 @@ impl LogState {
     /// `gone_boot` is the result of `boot_ended_by`.
     ///
     /// Fails if the record's boot may not write the log, if the record is a second copy, if it is from a
-    /// leader that has resigned since, if it is from a session that the hub's emptying has ended, or if it starts,
-    /// ends or appoints a boot too late.
+    /// leader that has resigned since, if it is from a session that the hub's emptying has ended, if it starts,
+    /// ends or appoints a boot too late, or if it upgrades the hub a second time.
     #[inline]
     pub fn advance(
         &mut self,
@@ -108,6 +112,14 @@ impl LogState {
         // Even if it is ignored, the record may have brought some of the dropped contents back into the store.
         if self.is_proposed_before_emptying(record) && may_have_content(&record.body) {
             self.erasure_requests += 1;
+        }
+        // This record precedes its gateway's start record, so the checks of its boot don't apply.
+        if let Body::Cluster(ClusterRecord::Upgraded { .. }) = record.body {
+            if self.is_upgraded {
+                return Err(IgnoreReason::ConditionFailed);
+            }
+            self.is_upgraded = true;
+            return Ok(());
         }
         let boot = record.key.append.boot;
         if let Body::Cluster(ClusterRecord::NodeStarted(started)) = &record.body {
@@ -171,6 +183,7 @@ fn is_upkeep(body: &Body) -> bool {
                 | ClusterRecord::NodeStarted(_)
                 | ClusterRecord::NodeGone(_)
                 | ClusterRecord::Resigned { .. }
+                | ClusterRecord::Upgraded { .. }
         ) | Body::History(HistoryRecord::LogStart(_))
             | Body::Subscription(SubscriptionRecord::Sealed | SubscriptionRecord::Paged(_))
     )

@@ -284,6 +284,11 @@ impl HubState {
         self.log.emptied_at
     }
 
+    /// Returns true once an `Upgraded` record has taken effect.
+    pub fn is_upgraded(&self) -> bool {
+        self.log.is_upgraded
+    }
+
     /// Replaces [`Self::emptied_at`]. Only a repair does this, because it may know better than a fold that lacks records.
     pub fn correct_emptied_at(&mut self, offset: Option<Offset>) {
         self.log.emptied_at = offset;

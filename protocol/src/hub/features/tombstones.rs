@@ -280,6 +280,7 @@ impl Tombstones {
             }
             ClusterRecord::Attached { .. }
             | ClusterRecord::Resigned { .. }
+            | ClusterRecord::Upgraded { .. }
             | ClusterRecord::Heartbeat(_) => {}
         }
     }

@@ -482,6 +482,11 @@ impl Hub {
         self.state.nodes().to_checkpoint()
     }
 
+    /// Returns true if the log has had the record from [`Hub::upgraded_record`].
+    pub fn is_upgraded(&self) -> bool {
+        self.state.is_upgraded()
+    }
+
     /// Returns true if several gateways may write to the log.
     pub fn is_shared(&self) -> bool {
         self.state.is_shared()

@@ -86,6 +86,9 @@ pub struct LocalState {
     pub was_end_cancelled: bool,
     /// True if the session's client may have shown that the log was rolled back (R12).
     pub may_show_rollback: bool,
+    /// True if a full history had dropped a message, since this hub was restored, before the session got a rewind. Only
+    /// `apply::upgrade` needs this.
+    pub has_rewound_after_eviction: bool,
     /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message. Created by the
     /// first resume.
     pub reconnect_loop: Option<Box<ReconnectLoopDetector>>,

@@ -601,11 +601,12 @@ fn model_fold(log: &Log) -> Outcome {
             }
             // Only watchers see its effect.
             Body::Session(SessionRecord::Away { .. }) => {}
-            // Shared logs have their own tests.
+            // Shared logs and upgrades have their own tests.
             Body::Cluster(
                 ClusterRecord::NodeStarted(_)
                 | ClusterRecord::NodeGone(_)
                 | ClusterRecord::Resigned { .. }
+                | ClusterRecord::Upgraded { .. }
                 | ClusterRecord::Heartbeat(_)
                 | ClusterRecord::Attached { .. }
                 | ClusterRecord::HandedOff { .. },

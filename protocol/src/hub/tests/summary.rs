@@ -45,6 +45,7 @@ pub fn record_summary(record: &Record) -> String {
         Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat".to_owned(),
         Body::Cluster(ClusterRecord::NodeGone(gone)) => format!("gone {}", gone.boot.0),
         Body::Cluster(ClusterRecord::Resigned { .. }) => "resigned".to_owned(),
+        Body::Cluster(ClusterRecord::Upgraded { .. }) => "upgraded".to_owned(),
         Body::Cluster(ClusterRecord::Attached {
             renewal: Some(_), ..
         }) => "renewed".to_owned(),

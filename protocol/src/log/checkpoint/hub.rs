@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 use super::{
     CHUNKS, CheckpointError, HistoryCheckpoint, PublishCounts, RequestsCheckpoint,
     RetainedLogCheckpoint, RevocationsCheckpoint, Start, SubscriptionsCheckpoint, decode_part,
-    encode_part,
+    encode_part, encode_part_as,
 };
 use crate::cbor;
 use crate::log::records::decode_record_version;
@@ -92,12 +92,19 @@ pub struct HubCheckpoint {
     /// The offset of the last record that has emptied the hub. It tells which records of sessions are ignored (R17).
     #[n(21)]
     pub emptied_at: Option<Offset>,
+    /// True if the log has had an `Upgraded` record. Since version 2.
+    #[cbor(n(22), skip_if = "cbor::is_false")]
+    pub is_upgraded: bool,
 }
 
 impl HubCheckpoint {
     /// Encodes the hub part.
     pub fn encode(&self) -> Bytes {
-        encode_part(self)
+        if self.is_upgraded {
+            encode_part_as(2, self)
+        } else {
+            encode_part(self)
+        }
     }
 
     /// Decodes a hub part.

@@ -78,8 +78,11 @@ use crate::cbor;
 use crate::wire::ConnectionId;
 use crate::wire::limits::STREAM_RECORD_PARTS_MAX;
 
-/// The version of the checkpoint parts that this build reads and writes.
-pub const CHECKPOINT_VERSION: u8 = 1;
+/// The highest version of the checkpoint parts that this build reads and writes.
+pub const CHECKPOINT_VERSION: u8 = 2;
+
+/// The version of the checkpoint parts that every build reads.
+const FIRST_CHECKPOINT_VERSION: u8 = 1;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
 pub const CHUNKS: u16 = 1024;
@@ -367,7 +370,11 @@ impl From<decode::Error> for CheckpointError {
 }
 
 fn encode_part(part: &impl Encode<()>) -> Bytes {
-    let mut out = vec![CHECKPOINT_VERSION];
+    encode_part_as(FIRST_CHECKPOINT_VERSION, part)
+}
+
+fn encode_part_as(version: u8, part: &impl Encode<()>) -> Bytes {
+    let mut out = vec![version];
     cbor::append(part, &mut out);
     // A store may keep the part in memory.
     out.shrink_to_fit();
@@ -376,7 +383,7 @@ fn encode_part(part: &impl Encode<()>) -> Bytes {
 
 fn decode_part<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, CheckpointError> {
     let (&version, encoded) = bytes.split_first().ok_or(CheckpointError::Empty)?;
-    if version != CHECKPOINT_VERSION {
+    if !(FIRST_CHECKPOINT_VERSION..=CHECKPOINT_VERSION).contains(&version) {
         return Err(CheckpointError::UnknownVersion(version));
     }
     Ok(cbor::decode_all(encoded)?)

@@ -87,6 +87,15 @@ pub enum ClusterRecord {
         #[n(0)]
         successor: BootId,
     },
+    /// A gateway takes over the log from a build with data directory 12 or NATS layout 8, and ends the sessions whose
+    /// rewinds it may have replayed differently. Only the first such record takes effect. It has version 2, so the old
+    /// build can't fold the log any further.
+    #[n(7)]
+    Upgraded {
+        /// If true, the application is notified of each session that ends.
+        #[n(0)]
+        notify_disconnected: bool,
+    },
 }
 
 impl ClusterRecord {
@@ -109,12 +118,16 @@ impl ClusterRecord {
             }
             Self::HandedOff { .. } => BodyInfo::new("sessions handed off", Essential),
             Self::Resigned { .. } => BodyInfo::new("leaders resigned", Unconditional),
+            Self::Upgraded { .. } => BodyInfo::new("upgrades", Unconditional),
         }
     }
 
     pub(super) fn size(&self) -> Size {
         match self {
-            Self::Booted { .. } | Self::NodeGone(_) | Self::Resigned { .. } => Size::default(),
+            Self::Booted { .. }
+            | Self::NodeGone(_)
+            | Self::Resigned { .. }
+            | Self::Upgraded { .. } => Size::default(),
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
             Self::Attached {

@@ -99,8 +99,8 @@ use crate::cbor;
 use crate::wire::{AckId, ConnectionId, GroupName, SequenceId, allocation_bytes};
 use size::Size;
 
-/// The version of the records that this build reads and writes.
-pub const RECORD_VERSION: u8 = 1;
+/// The highest version of the records that this build reads and writes.
+pub const RECORD_VERSION: u8 = 2;
 
 /// The record version that every build reads.
 pub const FIRST_RECORD_VERSION: u8 = 1;
@@ -146,8 +146,17 @@ impl Record {
 
     /// Appends the encoded record to `out`.
     pub fn encode_to(&self, out: &mut Vec<u8>) {
-        out.push(RECORD_VERSION);
+        out.push(self.version());
         cbor::append(self, out);
+    }
+
+    /// Returns the lowest version that can express the record.
+    fn version(&self) -> u8 {
+        if matches!(self.body, Body::Cluster(ClusterRecord::Upgraded { .. })) {
+            2
+        } else {
+            FIRST_RECORD_VERSION
+        }
     }
 
     /// Decodes a record. The payload is copied, so a message that stays in memory does not keep the whole
@@ -157,7 +166,7 @@ impl Record {
     /// Fails if the bytes are empty, of an unknown version, damaged or contain an invalid value.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let (&version, encoded) = bytes.split_first().ok_or(RecordError::Empty)?;
-        if version != RECORD_VERSION {
+        if !(FIRST_RECORD_VERSION..=RECORD_VERSION).contains(&version) {
             return Err(RecordError::UnknownVersion(version));
         }
         cbor::decode_all(encoded).map_err(|error| RecordError::Damaged(error.to_string()))

@@ -328,6 +328,10 @@ impl Log for EmbeddedLog {
         self.run_command(LogFiles::start_epoch)
     }
 
+    fn began_in_old_format(&self) -> bool {
+        self.files().meta.state().began_in_old_format
+    }
+
     fn empty_since(&self) -> Option<Time> {
         self.empty_since
     }

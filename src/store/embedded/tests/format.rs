@@ -51,7 +51,7 @@ async fn fixture() -> Harness {
 async fn an_unknown_directory_version_is_refused() {
     let harness = fixture().await;
     let location = harness.path().join("format").display().to_string();
-    for stored_version in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14] {
+    for stored_version in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 14] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -59,12 +59,15 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 13
+                supported_version: 13,
+                reader: crate::store::old_formats::directory_reader(stored_version),
             }
         );
         let text =
             format!("format version {stored_version} is unknown; this build reads version 13");
         assert!(error.to_string().contains(&text), "{error}");
+        let names_commit = error.to_string().contains("build Oncewire from commit");
+        assert_eq!(names_commit, stored_version < 12, "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
             error.cause
@@ -133,7 +136,8 @@ async fn an_unknown_file_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location,
                 stored_version: 9,
-                supported_version: 8
+                supported_version: 8,
+                reader: None,
             }
         );
         let report = OfflineStore::open(harness.path())
@@ -173,6 +177,7 @@ async fn a_record_of_a_newer_build_is_not_taken_for_damage() {
             location: format!("{}, offset 0", path.display()),
             stored_version: u64::from(RECORD_VERSION) + 1,
             supported_version: RECORD_VERSION.into(),
+            reader: None,
         }
     );
 }

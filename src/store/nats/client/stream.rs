@@ -271,13 +271,32 @@ impl Stream {
     /// Adds subjects to the stream, if it exists. Does not retry. NATS has no conditional update, so a
     /// concurrent call may undo this one.
     pub async fn add_subjects(&self, subjects: &[String]) -> Result<()> {
+        self.update_config(|config| {
+            if let Some(Value::Array(all_subjects)) = config.get_mut("subjects") {
+                all_subjects.retain(|subject| !subjects.iter().any(|added| subject == added));
+                all_subjects.extend(subjects.iter().map(|subject| json!(subject)));
+            }
+        })
+        .await
+    }
+
+    /// Like `add_subjects`, for an entry of the stream's metadata.
+    pub async fn set_metadata(&self, key: &str, value: &str) -> Result<()> {
+        self.update_config(|config| {
+            if let Some(Value::Object(metadata)) = config.get_mut("metadata") {
+                metadata.insert(key.to_owned(), value.into());
+            }
+        })
+        .await
+    }
+
+    async fn update_config(&self, change: impl FnOnce(&mut Value)) -> Result<()> {
         // Untyped, so that the update keeps settings that `Config` does not know.
         let request = async {
             let api = |operation| format!("STREAM.{operation}.{}", self.name);
             let mut info: Value = self.connection.api_request(api("INFO"), &json!({})).await?;
-            if let Some(Value::Array(all_subjects)) = info.pointer_mut("/config/subjects") {
-                all_subjects.retain(|subject| !subjects.iter().any(|added| subject == added));
-                all_subjects.extend(subjects.iter().map(|subject| json!(subject)));
+            if let Some(config) = info.get_mut("config") {
+                change(config);
             }
             self.connection
                 .api_request::<IgnoredAny>(api("UPDATE"), &info["config"])

@@ -5,7 +5,9 @@ use std::fs;
 use time::OffsetDateTime;
 
 use super::*;
+use crate::store::ProbeResult;
 use crate::store::nats::client::connection::SUBSCRIPTIONS_MAX;
+use crate::store::nats::cluster::send_probe;
 
 async fn expect_misconfigured(settings: NatsSettings, advice: &str) {
     let opened = async {
@@ -20,6 +22,8 @@ async fn expect_misconfigured(settings: NatsSettings, advice: &str) {
         "{cause}"
     );
 }
+
+const STREAMS: [&str; 4] = [STREAM, "OW_CLUSTER", "OW_CHECKPOINTS", "OW_KEYS"];
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
@@ -101,7 +105,6 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
-    const STREAMS: [&str; 4] = [STREAM, "OW_CLUSTER", "OW_CHECKPOINTS", "OW_KEYS"];
     let nats = Nats::start(1).unwrap();
     let store = connect(settings(&nats)).await;
     store.open(&hub()).await.unwrap();
@@ -115,7 +118,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
     };
     for stream in STREAMS {
         let mut config = call("INFO", stream, "")["config"].take();
-        config["metadata"]["format"] = "8".into();
+        config["metadata"]["format"] = "7".into();
         call("UPDATE", stream, &config.to_string());
     }
     let snapshot = || {
@@ -127,7 +130,8 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
         }
         streams
     };
-    let text = "format version 8 is unknown; this build reads version 9";
+    let text = "format version 7 is unknown; this build reads version 9. The data is unchanged: to read it, build Oncewire from \
+                commit 37477e2b";
     let before = snapshot();
     let tool = NatsStore::connect_as_tool(settings(&nats)).await;
     assert!(fails_with(tool, text));
@@ -142,6 +146,43 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
         assert_eq!(snapshot(), before, "before deleting {deleted}");
         call("DELETE", deleted, "");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn layout_8_is_upgraded_only_once_its_gateways_have_stopped() {
+    let nats = Nats::start(1).unwrap();
+    let old_gateway = connect(settings(&nats)).await;
+    old_gateway.open(&hub()).await.unwrap();
+    let config_of = |stream: &str| {
+        let subject = format!("$JS.API.STREAM.INFO.{stream}");
+        nats.request(&subject, "").unwrap()["config"].take()
+    };
+    for stream in STREAMS {
+        let mut config = config_of(stream);
+        config["metadata"]["format"] = "8".into();
+        let subject = format!("$JS.API.STREAM.UPDATE.{stream}");
+        nats.request(&subject, &config.to_string()).unwrap();
+    }
+    let upgraded_streams = || {
+        let mut streams = STREAMS.to_vec();
+        streams.retain(|stream| config_of(stream)["metadata"]["format"] != "8");
+        streams
+    };
+    let connect_new = || NatsStore::connect_with(settings(&nats), BootId(2), LONG_TIMEOUTS);
+    let advice = "stop all of them, and then start the new ones";
+    assert!(fails_with(connect_new().await, advice));
+    let restore = NatsStore::connect_to_restore(settings(&nats)).await;
+    assert!(fails_with(restore, advice));
+    assert!(upgraded_streams().is_empty());
+
+    old_gateway.close().await.unwrap();
+    let first = eventually(async || connect_new().await.ok()).await;
+    assert_eq!(upgraded_streams(), ["OW_KEYS"]);
+    assert!(first.open(&hub()).await.unwrap().began_in_old_format());
+    let second = connect_new().await.unwrap();
+    let new_hub = HubName::new("newer").unwrap();
+    assert!(!second.open(&new_hub).await.unwrap().began_in_old_format());
 }
 
 #[tokio::test]
@@ -270,7 +311,7 @@ async fn more_hubs_need_no_more_nats_subscriptions() {
         let read = async || source.stream.read_direct(&source.subject, 1, 1000).await;
         eventually(async || read().await.ok()?.pop()).await;
     }
-    let probe = store.cluster.send_probe(None).await;
+    let probe = send_probe(&store.connection, None).await;
     assert_ne!(probe, ProbeResult::NoResponders);
     assert!(!nats.log(0).contains("maximum subscriptions"));
 }

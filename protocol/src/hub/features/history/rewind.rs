@@ -53,6 +53,7 @@ fn deliver(
     let Some(mut session) = ctx.sessions.get(key) else {
         return;
     };
+    session.local.has_rewound_after_eviction |= plan.is_wanted() && state.history.evicted_count > 0;
     let is_opened = matches!(record.body, Body::Session(SessionRecord::Opened(_)));
     // A member gets a rewind again only if its client asks for one.
     let is_asked =

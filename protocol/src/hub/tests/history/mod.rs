@@ -8,6 +8,7 @@ mod eviction;
 mod gateways;
 mod rewind;
 mod streams;
+mod upgrade;
 
 use super::harness::*;
 use crate::hub::{Action, CommandOutcome, NewSession, OpenError, OpenId, OpenRequest};

@@ -27,11 +27,16 @@ fn the_encoding_of_the_hub_part_is_stable() {
         emptied_at: Some(Offset(2)),
         ..bare.clone()
     };
+    let upgraded = HubCheckpoint {
+        is_upgraded: true,
+        ..bare.clone()
+    };
     let parts = [
         ("full", hub()),
         ("bare", bare),
         ("silent-worker", hub_with_silent_worker()),
         ("emptied", emptied),
+        ("upgraded", upgraded),
     ];
     check(
         "hub-parts.txt",
@@ -180,6 +185,7 @@ pub(super) fn hub() -> HubCheckpoint {
         time: Time(5),
         emptied_time: None,
         emptied_at: None,
+        is_upgraded: false,
         proposers: vec![AppliedAppends {
             boot,
             resolved_below: 4,

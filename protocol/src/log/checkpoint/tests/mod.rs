@@ -63,7 +63,7 @@ proptest! {
         stored[at] ^= flipped;
         let version = stored[0];
         let read = ChunkCheckpoint::decode(stored.into());
-        if version != CHECKPOINT_VERSION {
+        if !(1..=CHECKPOINT_VERSION).contains(&version) {
             prop_assert_eq!(read, Err(CheckpointError::UnknownVersion(version)));
         } else if let Ok(read) = read {
             prop_assert_eq!(ChunkCheckpoint::decode(read.encode()), Ok(read));
@@ -315,6 +315,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             stream_ends: Vec::new(),
             resignation: None,
             emptied_at: None,
+            is_upgraded: false,
             pending_cancels: Vec::new(),
             finished_streams: Vec::new(),
             rules: Default::default(),
@@ -453,7 +454,7 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
 
 #[test]
 fn an_unknown_version_is_rejected() {
-    for version in (0..=u8::MAX).filter(|version| *version != CHECKPOINT_VERSION) {
+    for version in (0..=u8::MAX).filter(|version| !(1..=CHECKPOINT_VERSION).contains(version)) {
         let unknown = Err(CheckpointError::UnknownVersion(version));
         let stored = Bytes::copy_from_slice(&[version]);
         assert_eq!(ChunkCheckpoint::decode(stored.clone()), unknown);

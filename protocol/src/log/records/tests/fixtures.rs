@@ -607,7 +607,11 @@ fn node_records() -> Vec<(&'static str, Record)> {
         number: 7,
         status,
     };
+    let upgraded = ClusterRecord::Upgraded {
+        notify_disconnected: true,
+    };
     vec![
+        ("upgraded", plain_record(Body::Cluster(upgraded))),
         (
             "heartbeat",
             plain_record(Body::Cluster(ClusterRecord::Heartbeat(Box::new(heartbeat)))),

@@ -190,7 +190,13 @@ fn a_full_log_accepts_only_the_listed_records() {
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
     assert_eq!(
         names_of(ReserveClass::Unconditional),
-        ["gateways gone", "gateways started", "leaders resigned"].into()
+        [
+            "gateways gone",
+            "gateways started",
+            "leaders resigned",
+            "upgrades"
+        ]
+        .into()
     );
 }
 
@@ -201,7 +207,7 @@ fn empty_input_is_rejected() {
 
 #[test]
 fn an_unknown_version_is_rejected() {
-    for version in (0..=u8::MAX).filter(|version| *version != RECORD_VERSION) {
+    for version in (0..=u8::MAX).filter(|version| !(1..=RECORD_VERSION).contains(version)) {
         let mut stored = encoded("booted").to_vec();
         stored[0] = version;
         assert_eq!(

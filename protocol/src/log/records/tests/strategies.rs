@@ -271,6 +271,11 @@ fn body() -> impl Strategy<Value = Body> {
                 }
             ),
         node_started().prop_map(|value| Body::Cluster(ClusterRecord::NodeStarted(value))),
+        any::<bool>().prop_map(
+            |notify_disconnected| Body::Cluster(ClusterRecord::Upgraded {
+                notify_disconnected
+            })
+        ),
         any::<u128>().prop_map(|boot| Body::Cluster(ClusterRecord::Resigned {
             successor: BootId(boot)
         })),

@@ -83,6 +83,7 @@ kinds! {
             | ClusterRecord::Attached { .. }
             | ClusterRecord::HandedOff { .. }
             | ClusterRecord::Resigned { .. }
+            | ClusterRecord::Upgraded { .. }
     ) | Body::Command(CommandRecord::Emptied { .. })
         | Body::Session(SessionRecord::Away { .. })
         | Body::Webhook(WebhookRecord::Invoked(_) | WebhookRecord::Notified { .. })
