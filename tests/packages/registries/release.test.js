@@ -51,6 +51,7 @@ test("the tag must fit each package's version and the changelog", async (t) => {
   const formats = [
     "src/store/embedded/directory.rs",
     "src/store/nats/layout.rs",
+    "protocol/src/log/records/mod.rs",
   ];
   for (const file of [...versioned, ...formats, "Cargo.toml", "scripts"]) {
     await cp(repositoryFile(file), `${clone.cwd}/${file}`, { recursive: true });
@@ -58,16 +59,16 @@ test("the tag must fit each package's version and the changelog", async (t) => {
   const check = (tag = `v${VERSION}`) =>
     clone.run(`scripts/release check "${tag}"`);
   await check("");
-  await assert.rejects(check(), /releases lacks directory-\d+-layout-\d+:/);
+  await assert.rejects(check(), /lacks directory-\d+-layout-\d+-records-\d+:/);
   await clone.write(formats[0], "pub const DIRECTORY_VERSION: u64 = 21;\n");
   await clone.write(formats[1], "");
   await assert.rejects(check(), /has no constant NATS_LAYOUT_VERSION/);
   await clone.write(formats[1], "pub const NATS_LAYOUT_VERSION: u64 = 17;\n");
-  await clone.run(
-    "mkdir -p docs tests/upgrade/releases/directory-21-layout-16",
-  );
-  await assert.rejects(check(), /releases lacks directory-21-layout-17:/);
-  await clone.run("mkdir tests/upgrade/releases/directory-21-layout-17");
+  await clone.write(formats[2], "pub const RECORD_VERSION: u8 = 5;\n");
+  const folder = "tests/upgrade/releases/directory-21-layout-17";
+  await clone.run(`mkdir -p docs ${folder}-records-4`);
+  await assert.rejects(check(), /lacks directory-21-layout-17-records-5:/);
+  await clone.run(`mkdir ${folder}-records-5`);
   await clone.write("docs/changelog.md", `## ${VERSION} (not tagged yet)\n`);
   await assert.rejects(check(), /needs the heading/);
   await clone.write("docs/changelog.md", `## ${VERSION} (2027-01-31)\n`);
