@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt as _;
 
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -139,14 +140,14 @@ impl KilledStore {
         }
     }
 
-    fn serve(&self) -> Command {
-        let mut command = self.storage.serve("new", SETTINGS, &self.handler);
+    fn serve_as(&self, name: &str) -> Command {
+        let mut command = self.storage.serve(name, SETTINGS, &self.handler);
         command.env("ONCEWIRE_TEST_CLOCK_SECONDS", self.stopped_at.to_string());
         command
     }
 
     async fn start(&self) -> (Node, Application) {
-        let gateway = Node::start(&mut self.serve()).await;
+        let gateway = Node::start(&mut self.serve_as("new")).await;
         let application = Application::new(gateway.address, HUB, self.stopped_at);
         (gateway, application)
     }
@@ -191,7 +192,7 @@ async fn crash_at_each_step_of_the_upgrade(backend: Backend) {
     let release = Release::named(OLD_RELEASE);
     for step in 1..=UPGRADE_STEPS {
         let store = KilledStore::unpack(backend, &release).await;
-        let mut command = store.serve();
+        let mut command = store.serve_as("new");
         command.env("ONCEWIRE_ABORT_AT_STEP", step.to_string());
         let output = with_timeout(command.output()).await.unwrap();
         assert_eq!(output.status.signal(), Some(libc::SIGABRT), "{output:?}");
@@ -255,6 +256,35 @@ async fn the_upgrade_of_a_data_directory_survives_a_crash_at_each_step() {
 #[ignore = "needs nats-server"]
 async fn the_upgrade_of_a_cluster_survives_a_crash_at_each_step() {
     crash_at_each_step_of_the_upgrade(Backend::Nats).await;
+}
+
+#[test]
+fn a_refused_command_leaves_an_old_directory_to_the_old_build() {
+    let release = Release::named(OLD_RELEASE);
+    let unpack = |name: String| Storage::unpack(Backend::Disk, &release.archive(&name));
+    let storage = unpack(store_name(Backend::Disk));
+    let backup = unpack(backup_name(Backend::Disk));
+    let mut remove = storage.log_command("remove");
+    remove.args(["--hub", "missing"]);
+    let mut restore = storage.log_command("restore");
+    restore.arg("--from").arg(backup.files());
+    for mut command in [remove, restore] {
+        assert!(!command.output().unwrap().status.success(), "{command:?}");
+        let format = std::fs::read_to_string(storage.files().join("format")).unwrap();
+        assert_eq!(format, "12\n12\n", "{command:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server"]
+async fn gateways_that_upgrade_a_hub_at_the_same_time_keep_the_same_sessions() {
+    let store = KilledStore::unpack(Backend::Nats, &Release::named(OLD_RELEASE)).await;
+    let mut commands = ["a", "b", "c"].map(|name| store.serve_as(name));
+    for gateway in join_all(commands.iter_mut().map(Node::start)).await {
+        let application = Application::new(gateway.address, HUB, store.stopped_at);
+        store.check_sessions(&application).await;
+        gateway.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -93,7 +93,7 @@ impl Storage {
         expect_success(command.args(["--create", "--from"]).arg(backup));
     }
 
-    fn log_command(&self, name: &str) -> std::process::Command {
+    pub fn log_command(&self, name: &str) -> std::process::Command {
         let mut command = std::process::Command::new(BINARY);
         command.args(["log", name, "--config"]);
         command.arg(self.write_config(""));

@@ -93,7 +93,7 @@ pub enum RestorePhase {
 }
 
 impl DataDirectory {
-    /// Opens and locks a directory for writing, creating it if necessary. Checks and raises its version, deletes
+    /// Opens and locks a directory for writing, creating it if necessary. Checks its version, deletes
     /// leftover temporary files, and completes interrupted hub removals.
     pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
         check_directory_version(path)?;
@@ -136,13 +136,12 @@ impl DataDirectory {
             }
         }
         directory.disk.sync_directory(path).with_path(path)?;
-        directory.raise_version()?;
         directory.finish_removals()?;
         Ok(directory)
     }
 
-    /// Makes an older build refuse the directory, before it gets any file that such a build can't read.
-    fn raise_version(&self) -> Result<()> {
+    /// Makes an older build refuse the directory. Only a gateway does this, so that a command which fails changes nothing.
+    pub fn raise_version(&self) -> Result<()> {
         if let Some(format) = read_format(&self.path)
             && format.version < DIRECTORY_VERSION
         {

@@ -190,6 +190,7 @@ impl EmbeddedStore {
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
     ) -> Result<Self> {
         let directory = Arc::new(DataDirectory::open(path, Arc::clone(&environment.disk))?);
+        directory.raise_version()?;
         directory.warn_about_unknown_files()?;
         directory.unlist_complete_hubs()?;
         let space = Arc::new(SpaceTracker::new(Arc::clone(&environment.disk), path));

@@ -172,7 +172,10 @@ impl NatsStore {
             .with_retries(|| validation::check_servers(&connection))
             .await?;
         let keys = connection
-            .with_retries(|| upgrade::ensure_upgraded_keys(&connection))
+            .with_retries(|| layout::ensure_keys(&connection))
+            .await?;
+        connection
+            .with_retries(|| upgrade::shut_out_old_gateways(&connection, &keys))
             .await?;
         connection
             .with_retries(|| StreamKind::Checkpoints.ensure(&connection))

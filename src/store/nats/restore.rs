@@ -31,7 +31,7 @@ use super::client::stream::Stream;
 use super::definitions::DefinedMark;
 use super::errors::transient;
 use super::key_value::{KeyValueStore, Replacement, Restoring, defined_key};
-use super::layout::{StreamKind, epoch_of};
+use super::layout::{StreamKind, ensure_keys, epoch_of};
 use super::log::NatsLog;
 use super::losses::LossTracker;
 use super::pages::Pages;
@@ -84,8 +84,10 @@ impl NatsStore {
     }
 
     async fn prepare_to_restore(connection: Arc<Connection>) -> Result<Self> {
-        let keys = connection.with_retries(|| upgrade::ensure_upgraded_keys(&connection));
+        let keys = connection.with_retries(|| ensure_keys(&connection));
         let keys = keys.await?;
+        let check_gateways = || upgrade::check_no_old_gateways(&connection, &keys);
+        connection.with_retries(check_gateways).await?;
         if keys.state.last_seq == 0 {
             // A gateway would take a stream that has entries, but no secret, for one that has lost it.
             let store = KeyValueStore::new(&connection);

@@ -151,7 +151,7 @@ impl Snapshot {
         }
     }
 
-    /// The first release stored only the connection id of a foreign watermark. That stands for `current`, the
+    /// Commit 4720bb16 stored only the connection id of a foreign watermark. That stands for `current`, the
     /// application's foreign watermark at this start, if it is of that session. Any later one is new.
     /// Returns true if the snapshot has changed.
     pub(super) fn migrate_foreign_watermark(&mut self, current: Option<&Watermark>) -> bool {

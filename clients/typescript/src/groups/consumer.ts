@@ -35,7 +35,7 @@ export class Consumer {
     const lost = stored.get<string | true>(STORE_LOST_KEY);
     this.#foreignWatermark = lost === true ? UNKNOWN_WATERMARK : lost;
     if (lost === true) {
-      // The first release stored only that. It counts for this start's watermark,
+      // Commit 4720bb16 stored only that. It counts for this start's watermark,
       // and any later one is new.
       this.#mayBeAnyWatermark = true;
       this.#journal.set(STORE_LOST_KEY, UNKNOWN_WATERMARK);

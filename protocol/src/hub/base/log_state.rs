@@ -183,7 +183,6 @@ fn is_upkeep(body: &Body) -> bool {
                 | ClusterRecord::NodeStarted(_)
                 | ClusterRecord::NodeGone(_)
                 | ClusterRecord::Resigned { .. }
-                | ClusterRecord::Upgraded { .. }
         ) | Body::History(HistoryRecord::LogStart(_))
             | Body::Subscription(SubscriptionRecord::Sealed | SubscriptionRecord::Paged(_))
     )
