@@ -18,7 +18,7 @@ from pathlib import Path
 EXEMPT = Path("tests/lint/exempt.txt")
 # The names of these generated files change with each build, so no list can hold them.
 BUNDLE = Path("web-demo/dist")
-TEST = re.compile(r"(^|/)tests?/|\.test\.\w+$")
+TEST = re.compile(r"(^|/)tests?/|\.test\.\w+$|(^|/)(test_\w+|conftest)\.py$")
 
 # Each language has a pattern for the file's name, and one for the program in a shebang.
 LANGUAGES = {
