@@ -624,6 +624,11 @@ fn ended() -> impl Strategy<Value = Downstream> {
     })
 }
 
+fn removed() -> impl Strategy<Value = Downstream> {
+    (vec(group(), 1..4), any::<u64>())
+        .prop_map(|(groups, revision)| Downstream::Removed { groups, revision })
+}
+
 fn ack() -> impl Strategy<Value = Downstream> {
     let position = position_fields(option::of(any::<u64>()));
     (any::<AckId>(), option::of(ack_error()), position).prop_map(|(ack_id, error, position)| {
@@ -638,6 +643,7 @@ fn ack() -> impl Strategy<Value = Downstream> {
 fn downstream() -> impl Strategy<Value = Downstream> {
     prop_oneof![
         connected(),
+        removed(),
         renewed(),
         ended(),
         ack(),

@@ -59,7 +59,7 @@ impl Reader {
     /// Reads the start of a response without a gap, and returns its id.
     async fn start(&mut self) -> String {
         let event = self.event().await;
-        assert!(!event.contains_key("data"), "{event:?}");
+        assert_eq!([&event["event"], &event["data"]], ["start", "{}"]);
         event["id"].clone()
     }
 
@@ -199,6 +199,71 @@ async fn the_first_event_is_a_gap_if_history_cannot_continue() {
     let mut of_another_log = Reader::open(&gateway, &path, "0123456789abcdef.1.0").await;
     of_another_log.expect_gap().await;
     of_another_log.expect(5).await;
+}
+
+/// Returns the id of the message 2, after which `room` has had a send with exclusions, and the message 3.
+async fn miss_a_partial_send(gateway: &Gateway) -> String {
+    let mut reader = Reader::open(gateway, &path(gateway, "room", ""), "").await;
+    reader.start().await;
+    publish_numbers(gateway, "room", 1..3).await;
+    reader.expect(1).await;
+    let id = reader.expect(2).await;
+    let target = format!("/api/hubs/{HUB}/groups/room/:send?excluded=nobody");
+    let send = signed_at(gateway.address(), "POST", &target).header("content-type", "text/plain");
+    assert_eq!(send.body("partial").send().await.status, 202);
+    publish_numbers(gateway, "room", 3..4).await;
+    id
+}
+
+#[tokio::test]
+async fn a_missed_send_with_exclusions_is_a_gap_and_the_reader_continues_after_its_last_event() {
+    let gateway = start(|_| {}).await;
+    let id = miss_a_partial_send(&gateway).await;
+    let path = path(&gateway, "room", "");
+    let mut reader = Reader::open(&gateway, &path, &id).await;
+    reader.expect_gap().await;
+    let id = reader.expect(3).await;
+    Reader::open(&gateway, &path, &id).await.start().await;
+}
+
+#[tokio::test]
+async fn a_reader_with_a_rewind_gets_it_again_only_after_a_gap() {
+    let gateway = start(|_| {}).await;
+    let id = miss_a_partial_send(&gateway).await;
+    let path = path(&gateway, "room", "rewind=2");
+    let mut reader = Reader::open(&gateway, &path, &id).await;
+    reader.expect_gap().await;
+    reader.expect(2).await;
+    let id = reader.expect(3).await;
+
+    publish_numbers(&gateway, "room", 4..8).await;
+    let mut reader = Reader::open(&gateway, &path, &id).await;
+    reader.start().await;
+    reader.expect(4).await;
+}
+
+#[tokio::test]
+async fn a_reader_that_the_server_removes_gets_a_gap_and_another_when_it_is_back() {
+    let gateway = start(|_| {}).await;
+    let mut reader = Reader::open(&gateway, &path(&gateway, "plain", ""), "").await;
+    reader.start().await;
+    let change = async |method, group: &str| {
+        let target = format!("/api/hubs/{HUB}/users/reader/groups/{group}");
+        let request = signed_at(gateway.address(), method, &target);
+        assert!(request.send().await.status < 300);
+    };
+    change("PUT", "other").await;
+    change("DELETE", "other").await;
+    publish_numbers(&gateway, "plain", 1..2).await;
+    change("DELETE", "plain").await;
+    reader.expect(1).await;
+    reader.expect_gap().await;
+    publish_numbers(&gateway, "plain", 2..3).await;
+    change("PUT", "plain").await;
+    publish_numbers(&gateway, "plain", 3..5).await;
+    reader.expect_gap().await;
+    reader.expect(3).await;
+    reader.expect(4).await;
 }
 
 #[tokio::test]

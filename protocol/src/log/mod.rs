@@ -48,13 +48,13 @@ pub use checkpoint::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Lease, LogSpan, Mark,
     MessageCheckpoint, MessageRef, NodeCheckpoint, OffsetRange, OlderAcks, OpenMessage,
     OrderCheckpoint, PartialSendsCheckpoint, PublishCounts, REQUESTS_PER_PAGE,
-    REVOCATIONS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, Removals,
-    RequestKind, RequestPage, RequestRange, RequestsCheckpoint, Resignation, RetainedLogCheckpoint,
-    RevocationsCheckpoint, RulesCheckpoint, SequenceIdGenerator, SessionCheckpoint, Start,
-    StoredRun, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionDefinition,
-    SubscriptionsCheckpoint, TokenCheckpoint, TombstoneCheckpoint, Worker, chunk_of,
-    decode_history_page, decode_requests, decode_revocations, encode_history_page, encode_requests,
-    encode_revocations,
+    REVOCATIONS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RemovalNotice,
+    Removals, RequestKind, RequestPage, RequestRange, RequestsCheckpoint, Resignation,
+    RetainedLogCheckpoint, RevocationsCheckpoint, RulesCheckpoint, SequenceIdGenerator,
+    SessionCheckpoint, Start, StoredRun, SubscriptionCheckpoint, SubscriptionCounts,
+    SubscriptionDefinition, SubscriptionsCheckpoint, TokenCheckpoint, TombstoneCheckpoint, Worker,
+    chunk_of, decode_history_page, decode_requests, decode_revocations, encode_history_page,
+    encode_requests, encode_revocations,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::{ClockOffset, HubTime};

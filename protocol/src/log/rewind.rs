@@ -80,6 +80,15 @@ impl Continuation {
 }
 
 impl Rewind {
+    /// Returns the continuation for a reader whose last message is `part` of the record at `position`.
+    pub fn continuing_after(position: Position, part: u32) -> Self {
+        let offset = position.revision();
+        Self::Continued(Continuation {
+            start: Some(RewindStart::AfterMessage(MessageRef { offset, part })),
+            seen: position,
+        })
+    }
+
     /// Parses the `rewind` of a client's join. Unlike other rewinds, it may be a continuation.
     ///
     /// # Errors

@@ -38,8 +38,8 @@ pub use memory::{
 pub use outbox::{
     AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, ClientState, CloseRequest,
     DELIVERY_BYTES, Deflation, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX,
-    Outbox, Ping, SentItem, SessionCounters, SessionTotals, SharedMessage, SharedOutbox,
-    SocketTimes, TransmitStatus,
+    Outbox, Ping, ReaderEvent, SentItem, SessionCounters, SessionTotals, SharedMessage,
+    SharedOutbox, SocketTimes, TransmitStatus,
 };
 pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
 pub use rates::{Bucket, RATE_WAIT_MS_MAX, Rate, RateLimits, Throttle, ThrottleStatus, UserRates};

@@ -262,6 +262,10 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         }) => {
             format!("unsubscribed {subscription} {}", error.name.as_str())
         }
+        ServerMessage::Control(Downstream::Removed { groups, revision }) => {
+            let names = Vec::from_iter(groups.iter().map(|group| group.as_str()));
+            format!("removed [{}] @{revision}", names.join(" "))
+        }
         ServerMessage::Control(Downstream::Renewed {
             groups,
             named,

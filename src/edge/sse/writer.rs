@@ -14,6 +14,7 @@ use futures_util::stream;
 use oncewire_protocol::driver::socket::CLOSE_WAIT_MS;
 use oncewire_protocol::hub::{Attachment, ReaderStart};
 use oncewire_protocol::log::{LogEpoch, MessageRef, Position, Rewind};
+use oncewire_protocol::session::ReaderEvent;
 use oncewire_protocol::wire::{Encoding, GroupName, Sender};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -30,6 +31,10 @@ const CHUNK_BYTES: usize = 16 * 1024;
 const RETRY_MS: u64 = 1_000;
 /// A comment, which keeps proxies from closing an idle response.
 const HEARTBEAT: Bytes = Bytes::from_static(b":\n\n");
+/// The event that begins a response without a gap. It needs data, or Firefox would ignore its id.
+const START: &str = "event: start\ndata: {}\n\n";
+/// The event that says that the reader may have missed messages.
+const GAP: &str = "event: gap\ndata: {\"type\":\"gap\"}\n\n";
 
 /// Everything that the task of one reader needs.
 pub struct EventWriter {
@@ -79,7 +84,7 @@ impl EventWriter {
         if chunks.send(Some(first_event(self.start))).await.is_err() {
             return SocketEnd::Lost;
         }
-        let mut unwritten = Bytes::new();
+        let mut progress = Progress::default();
         loop {
             let permit = tokio::select! {
                 biased;
@@ -92,7 +97,7 @@ impl EventWriter {
             let chunk = tokio::select! {
                 // In this order, a heartbeat can't land within an event.
                 biased;
-                chunk = poll_fn(|context| self.poll_chunk(&mut unwritten, context)) => chunk,
+                chunk = poll_fn(|context| self.poll_chunk(&mut progress, context)) => chunk,
                 () = chunks.closed() => return SocketEnd::Lost,
                 () = sleep(self.heartbeat_interval) => Some(HEARTBEAT),
             };
@@ -116,33 +121,57 @@ impl EventWriter {
         Poll::Pending
     }
 
-    /// Returns the next chunk, or `None` at the end. `unwritten` is the rest of a message that an earlier chunk began.
-    fn poll_chunk(&self, unwritten: &mut Bytes, context: &Context<'_>) -> Poll<Option<Bytes>> {
+    /// Returns the next chunk, or `None` at the end.
+    fn poll_chunk(&self, progress: &mut Progress, context: &Context<'_>) -> Poll<Option<Bytes>> {
         let Attachment { session, outbox } = self.socket.attachment();
         let mut chunk = Vec::new();
-        write_data(unwritten, &mut chunk);
+        write_data(&mut progress.unwritten, &mut chunk);
         while chunk.len() < CHUNK_BYTES {
-            let next = outbox
-                .lock()
-                .poll_message(session.attach_id, context.waker());
-            let message = match next {
-                Poll::Ready(Some(message)) => message,
+            let next = outbox.lock().poll_event(session.attach_id, context.waker());
+            match next {
+                Poll::Ready(Some(event)) => self.write_event(event, progress, &mut chunk),
                 _ if !chunk.is_empty() => break,
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
-            };
-            // The application can also send to the session's user or hub, or add the session to other groups.
-            let sender = &message.message().sender;
-            if !matches!(sender, Sender::Group { group, .. } if *group == self.group) {
-                continue;
             }
-            let id = event_id(self.start.epoch, message.message_ref().last_part());
-            chunk.extend_from_slice(format!("id: {id}\ndata: ").as_bytes());
-            *unwritten = message.body(Encoding::Json).to_bytes();
-            write_data(unwritten, &mut chunk);
         }
         Poll::Ready(Some(chunk.into()))
     }
+
+    /// Appends an event, or its beginning, unless it is about another group. The application can also send to the session's
+    /// user or hub, or add the session to other groups.
+    fn write_event(&self, event: ReaderEvent, progress: &mut Progress, chunk: &mut Vec<u8>) {
+        let message = match event {
+            ReaderEvent::Message(message) => message,
+            ReaderEvent::Removed(groups) => {
+                if groups.contains(&self.group) {
+                    progress.was_removed = true;
+                    chunk.extend_from_slice(GAP.as_bytes());
+                }
+                return;
+            }
+        };
+        let sender = &message.message().sender;
+        if !matches!(sender, Sender::Group { group, .. } if *group == self.group) {
+            return;
+        }
+        if std::mem::take(&mut progress.was_removed) {
+            chunk.extend_from_slice(GAP.as_bytes());
+        }
+        let id = event_id(self.start.epoch, message.message_ref().last_part());
+        chunk.extend_from_slice(format!("id: {id}\ndata: ").as_bytes());
+        progress.unwritten = message.body(Encoding::Json).to_bytes();
+        write_data(&mut progress.unwritten, chunk);
+    }
+}
+
+/// What one chunk of a response leaves to the next.
+#[derive(Default)]
+struct Progress {
+    /// The rest of a message that an earlier chunk began.
+    unwritten: Bytes,
+    /// True if the application has removed the reader from its group since its last message.
+    was_removed: bool,
 }
 
 /// The sending side of a response. Dropping it before the response has ended cuts the connection, so that an evicted
@@ -161,16 +190,11 @@ impl Drop for Output {
     }
 }
 
-/// Returns the start of a response, whose id lets a reader continue even if it gets no message. Without a gap it
-/// has no data, so a browser takes the id and dispatches nothing.
+/// Returns the start of a response, whose id lets a reader continue even if it gets no message.
 fn first_event(start: ReaderStart) -> Bytes {
     let id = event_id(start.epoch, start.after);
-    let gap = if start.is_complete {
-        ""
-    } else {
-        "event: gap\ndata: {\"type\":\"gap\"}\n"
-    };
-    format!("retry: {RETRY_MS}\nid: {id}\n{gap}\n").into()
+    let event = if start.is_complete { START } else { GAP };
+    format!("retry: {RETRY_MS}\nid: {id}\n{event}").into()
 }
 
 fn event_id(epoch: LogEpoch, place: MessageRef) -> Rewind {

@@ -9,7 +9,7 @@ use axum::http::header::{ALLOW, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::Rewind;
+use oncewire_protocol::log::{Position, Rewind};
 use oncewire_protocol::wire::{GroupName, Subprotocol};
 
 use super::new_session::GroupReader;
@@ -79,11 +79,10 @@ async fn accept(
         params.rewind = Some(rewind);
     }
     let last_event = last_event(&head)?;
-    params.rewind = last_event.or(params.rewind);
     handshake.refuse_if_closing()?;
     let reader = GroupReader {
         group: group.clone(),
-        is_continuing: last_event.is_some(),
+        last_event,
     };
     let selection = SubprotocolSelection {
         subprotocol: Subprotocol::Json,
@@ -100,7 +99,9 @@ async fn accept(
         .await?;
     let start = async { socket.reader_start().await.ok_or(UpgradeError::Unavailable) };
     let mut start = handshake.with_deadline(start).await?;
-    start.is_complete &= !has_gap;
+    if has_gap || (last_event.is_some() && !start.has_history) {
+        start.is_complete = false;
+    }
     let stage_handle: Option<Arc<StageHandle>> = head.extensions.remove();
     let stage_handle = stage_handle.ok_or(UpgradeError::Unavailable)?;
     stage_handle.start_streaming();
@@ -117,9 +118,9 @@ async fn accept(
     Ok(sse::event_stream(writer.spawn(slot, &shared.tasks)))
 }
 
-/// Returns the rewind that continues after the client's last event, if it names one. The header wins, because a
+/// Returns the position and part of the client's last event, if it names one. The header wins, because a
 /// browser reconnects with its first URL.
-fn last_event(head: &Parts) -> Result<Option<Rewind>, UpgradeError> {
+fn last_event(head: &Parts) -> Result<Option<(Position, u32)>, UpgradeError> {
     let text = match head.headers.get("last-event-id") {
         Some(id) if !id.is_empty() => String::from_utf8_lossy(id.as_bytes()).into_owned(),
         _ => parameter(head, "lastEventId").unwrap_or_default(),
@@ -128,8 +129,8 @@ fn last_event(head: &Parts) -> Result<Option<Rewind>, UpgradeError> {
         return Ok(None);
     }
     match Rewind::parse(&text) {
-        Ok(rewind @ Rewind::AfterMessage(..)) => Ok(Some(rewind)),
-        Ok(Rewind::After(position)) => Ok(Some(Rewind::AfterMessage(position, u32::MAX))),
+        Ok(Rewind::AfterMessage(position, part)) => Ok(Some((position, part))),
+        Ok(Rewind::After(position)) => Ok(Some((position, u32::MAX))),
         _ => Err(UpgradeError::BadEventId),
     }
 }

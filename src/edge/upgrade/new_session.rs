@@ -19,8 +19,8 @@ use std::time::Duration;
 use axum::http::request;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::log::{
-    ClientKey, Disconnected, EventSubject, HandlerState, Permission, ProducerEpoch,
-    REWIND_MESSAGES_MAX, Rewind, SessionIdentity,
+    ClientKey, Disconnected, EventSubject, HandlerState, Permission, Position, ProducerEpoch,
+    Rewind, SessionIdentity,
 };
 use oncewire_protocol::session::{Account, Permissions};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
@@ -62,8 +62,8 @@ pub(super) struct PendingSession {
     slot: SocketSlot,
     /// Set once a `connect` handler has accepted the client.
     acceptance: Option<Acceptance>,
-    /// True if a refused rewind is replaced by a shorter one.
-    tolerates_gap: bool,
+    /// Set if the client reads Server-Sent Events.
+    reader: Option<GroupReader>,
 }
 
 /// The result of an attempt to open a session.
@@ -74,10 +74,11 @@ pub(super) enum Opening {
 }
 
 /// A client that reads one group as Server-Sent Events.
+#[derive(Clone)]
 pub(super) struct GroupReader {
     pub group: GroupName,
-    /// True if its rewind continues an earlier response. It then gets a gap rather than a refusal.
-    pub is_continuing: bool,
+    /// The position and part of the last event that it has had in an earlier response, if any.
+    pub last_event: Option<(Position, u32)>,
 }
 
 /// The result of a `connect` handler accepting a session.
@@ -118,7 +119,7 @@ impl PendingSession {
             owner,
             slot,
             acceptance: None,
-            tolerates_gap: false,
+            reader: None,
         })
     }
 
@@ -223,8 +224,8 @@ impl PendingSession {
         if !may_join && !self.params.groups.contains(&reader.group) {
             return Err(UpgradeError::ForbiddenGroup);
         }
-        self.params.groups = vec![reader.group];
-        self.tolerates_gap = reader.is_continuing;
+        self.params.groups = vec![reader.group.clone()];
+        self.reader = Some(reader);
         Ok(())
     }
 
@@ -283,7 +284,7 @@ impl PendingSession {
         self.params.hub = handle.name().clone();
         let new_session = self.to_new_session(&handle)?;
         let rewind = self.params.rewind;
-        let opening = open_in_hub(handle, new_session, rewind, self.tolerates_gap, has_waited);
+        let opening = open_in_hub(handle, new_session, rewind, self.reader.clone(), has_waited);
         let result = match self.acceptance.take() {
             None => opening.await,
             Some(acceptance) => {
@@ -405,31 +406,39 @@ impl PendingSession {
     }
 }
 
-/// Opens `session` with the rewind `asked`. With `tolerates_gap`, a refused rewind is replaced by as many of the
-/// newest messages as fit, and the result is then paired with true.
+/// Opens `session` with the rewind `asked`. A reader with a last event continues after that instead.
+///
+/// If such a reader has a gap, and has asked for a rewind, it starts afresh with that rewind, so that it can replace what it
+/// shows. The result is then paired with true.
 async fn open_in_hub(
     hub: HubHandle,
     session: NewSession,
     asked: Option<Rewind>,
-    tolerates_gap: bool,
+    reader: Option<GroupReader>,
     has_waited: bool,
 ) -> Result<(AttachedSocket, bool), OpenError> {
-    if !tolerates_gap {
+    let Some(GroupReader {
+        group,
+        last_event: Some((position, part)),
+    }) = reader
+    else {
         let socket = hub.open_with_rewind(session, asked, has_waited).await?;
         return Ok((socket, false));
-    }
-    let newest = Some(Rewind::Last(REWIND_MESSAGES_MAX));
-    for rewind in [asked, newest] {
-        let opening = hub.open_with_rewind(session.clone(), rewind, has_waited);
-        match opening.await {
-            Ok(socket) => return Ok((socket, rewind != asked)),
+    };
+    if asked.is_some() && !hub.can_continue(group, position, part).await {
+        match hub
+            .open_with_rewind(session.clone(), asked, has_waited)
+            .await
+        {
             Err(OpenError::Rewind(_)) => {}
-            Err(error) => return Err(error),
+            outcome => return Ok((outcome?, true)),
         }
     }
-    // The group has no history.
-    let socket = hub.open_with_rewind(session, None, has_waited).await?;
-    Ok((socket, true))
+    let continuation = Rewind::continuing_after(position, part);
+    let socket = hub
+        .open_with_rewind(session, Some(continuation), has_waited)
+        .await?;
+    Ok((socket, false))
 }
 
 /// A guard for a session that a handler has accepted. Dropping it without `disarm` sends the handler a

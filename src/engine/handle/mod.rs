@@ -17,10 +17,12 @@ use oncewire_protocol::hub::{
     TombstoneLookup,
 };
 use oncewire_protocol::log::{
-    BootId, ClockOffset, HandlerState, LogEpoch, Offset, Rewind, SessionToken, Time,
+    BootId, ClockOffset, HandlerState, LogEpoch, Offset, Position, Rewind, SessionToken, Time,
 };
 use oncewire_protocol::session::{Account, Principal};
-use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol, UserId};
+use oncewire_protocol::wire::{
+    ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol, UserId,
+};
 use tokio::sync::oneshot;
 
 use super::scanner::Scanner;
@@ -342,6 +344,13 @@ impl HubHandle {
     pub(super) async fn stop(self) {
         // The task signals that it has stopped by dropping the reply's sender.
         let _ = self.request(HubMessage::Stop).await;
+    }
+
+    /// Returns [`Hub::can_continue`], or false if the hub has ended.
+    pub async fn can_continue(&self, group: GroupName, position: Position, part: u32) -> bool {
+        let now = self.0.clock.now();
+        let answer = self.query(move |hub| hub.can_continue(&group, position, part, now));
+        answer.await.unwrap_or(false)
     }
 
     /// Runs a read-only query on the hub's state.

@@ -329,7 +329,8 @@ impl Client {
                 | Downstream::StreamAck { .. }
                 | Downstream::StreamNack { .. }
                 | Downstream::StreamClosed { .. }
-                | Downstream::Unsubscribed { .. }),
+                | Downstream::Unsubscribed { .. }
+                | Downstream::Removed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }

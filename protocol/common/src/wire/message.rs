@@ -304,6 +304,14 @@ pub enum Downstream {
         /// Those of `groups` that the session may have been out of since it had the count in `oncewire_removals`.
         interrupted: Vec<GroupName>,
     },
+    /// The application has removed an extended session from groups. It comes in order with the messages, and again after a
+    /// resume, until the client has acknowledged a later message. An Oncewire extension.
+    Removed {
+        /// The groups that the session has left.
+        groups: Vec<GroupName>,
+        /// Greater for each later removal, so that a client can recognise a repeat.
+        revision: u64,
+    },
     /// The outcome of a request that has an ack id.
     Ack {
         /// The request's ack id.

@@ -77,6 +77,9 @@ impl BulkProgress {
                     routes::apply_selection(ctx, selection, &[key]);
                 }
                 features.apply_join(ctx, key);
+                if !self.is_join && self.close.is_none() && !groups.is_empty() {
+                    ctx.report_removal(key, &groups);
+                }
                 self.current = Some((key, groups.into_iter()));
                 continue;
             };

@@ -24,7 +24,7 @@ impl Hub {
     /// compare. It has the hub part and the chunks. Returns `None` unless `is_at_single_offset` holds, for
     /// example while a record is partly applied.
     ///
-    /// Unacknowledged messages, unconfirmed requests and the sessions' counts for the delivery audit are left
+    /// Unacknowledged messages and removals, unconfirmed requests and the sessions' counts for the delivery audit are left
     /// out, because the holder learns of acks and pongs before the other gateways do.
     pub fn comparable_state(&self) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let mut chunks: BTreeSet<u16> = self.sessions.by_chunk().keys().copied().collect();
@@ -34,6 +34,7 @@ impl Hub {
             chunk.ended_counts = None;
             for session in &mut chunk.sessions {
                 session.unacknowledged.clear();
+                session.removals.clear();
                 session.unconfirmed.clear();
                 session.counts = Default::default();
                 session.has_revision.clear();

@@ -26,7 +26,7 @@ use crate::hub::output::CommandResult;
 use crate::hub::sessions::expiry;
 use crate::log::{
     AddressTag, AppendKey, Audience, BootId, DeliveryCounts, HandlerState, IdempotencyKey,
-    NodeCheckpoint, Offset, Permission, PublishCounts, SessionToken, Time,
+    MessageRef, NodeCheckpoint, Offset, Permission, Position, PublishCounts, SessionToken, Time,
 };
 use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, SubscriptionName, UserId};
 
@@ -480,6 +480,20 @@ impl Hub {
     /// Returns the gateways that share the log, including those that are gone.
     pub fn nodes(&self) -> Vec<NodeCheckpoint> {
         self.state.nodes().to_checkpoint()
+    }
+
+    /// Returns true if the history of `group` has all that a reader has missed after message `part` at `position`.
+    pub fn can_continue(
+        &self,
+        group: &GroupName,
+        position: Position,
+        part: u32,
+        now: Time,
+    ) -> bool {
+        let offset = position.offset_in(self.epoch);
+        offset.is_some_and(|offset| {
+            reader::can_continue(&self.state, group, MessageRef { offset, part }, now)
+        })
     }
 
     /// Returns true if the log has had the record from [`Hub::upgraded_record`].

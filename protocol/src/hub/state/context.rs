@@ -211,6 +211,19 @@ impl<'a> ApplyContext<'a> {
         })));
     }
 
+    /// Tells a session's client, in order with its messages, that this record removes the session from `groups`.
+    pub fn report_removal(&mut self, key: SessionKey, groups: &[GroupName]) {
+        let Some(session) = self.sessions.get(key) else {
+            return;
+        };
+        let is_extended = session.features.is_extended();
+        let offset = self.offset;
+        self.effects
+            .fill_outboxes(self.sessions.outboxes(&[key]), |outbox| {
+                outbox.report_removal(offset, groups, is_extended)
+            });
+    }
+
     /// Queues a change for the live side, which reacts once the record has been applied. For a bulk record,
     /// it reacts after each batch.
     pub fn report(&mut self, change: Change) {

@@ -316,6 +316,7 @@ impl Session {
             counts,
             producer: self.producer(),
             has_revision,
+            removals: outbox.removals().cloned().collect(),
             // The features fill in the rest.
             token: Default::default(),
             unconfirmed: Vec::new(),
@@ -365,6 +366,9 @@ impl Session {
             &stored.unacknowledged,
             find,
         );
+        for notice in stored.removals {
+            outbox.keep_removal(notice);
+        }
         let counts = stored.counts;
         let owed = counts.owed;
         outbox.restore_counts(&counts);

@@ -36,6 +36,7 @@ mod random_log;
 mod rate_limit;
 mod rate_waits;
 mod raw;
+mod removals;
 mod requests;
 mod reservations;
 mod restored_memory;

@@ -140,6 +140,23 @@ pub struct SessionCheckpoint {
     /// The ack ids in the [`Record::overtaken`](crate::log::Record::overtaken) of the session's latest records, oldest first.
     #[cbor(n(29), skip_if = "cbor::is_empty")]
     pub overtaken: Vec<AckId>,
+    /// The removals from groups that the client may not have been told, oldest first.
+    #[cbor(n(30), skip_if = "cbor::is_empty")]
+    pub removals: Vec<RemovalNotice>,
+}
+
+/// Says that the application has removed an extended session from groups.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct RemovalNotice {
+    /// The session's last sequence id before the removal.
+    #[n(0)]
+    pub after: SequenceId,
+    /// The offset of the `Removed` record.
+    #[n(1)]
+    pub offset: Offset,
+    /// The groups that the session has left.
+    #[n(2)]
+    pub groups: Vec<GroupName>,
 }
 
 impl SessionCheckpoint {

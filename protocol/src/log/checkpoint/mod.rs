@@ -42,7 +42,8 @@ mod tombstones;
 
 pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
-    AccessListCheckpoint, ChunkCheckpoint, SequenceIdGenerator, SessionCheckpoint, StoredRun,
+    AccessListCheckpoint, ChunkCheckpoint, RemovalNotice, SequenceIdGenerator, SessionCheckpoint,
+    StoredRun,
 };
 pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
 pub use history::{

@@ -49,6 +49,7 @@ mod deflation;
 mod entries;
 mod observer;
 mod ping;
+mod removals;
 mod replies;
 mod resume_check;
 mod sequence_ids;
@@ -59,6 +60,7 @@ mod tests;
 mod totals;
 mod transmit;
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -70,7 +72,8 @@ use super::{
 use crate::log::{MessageRef, SequenceIdGenerator, StoredRun};
 use crate::wire::{SequenceId, Subprotocol};
 use counts::Departures;
-use entries::{Entries, Removed};
+use entries::{Entries, OutboxEntry, Removed};
+use removals::RemovalNotices;
 use resume_check::ResumeCheck;
 use socket::{Socket, Stage};
 
@@ -82,7 +85,7 @@ pub use resume_check::FIRST_ACK_WAIT_MS;
 pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, SharedMessage};
 pub use socket::{AttachId, CloseRequest, SocketTimes};
 pub use totals::{ClientState, SessionCounters, SessionTotals};
-pub use transmit::{SentItem, TransmitStatus};
+pub use transmit::{ReaderEvent, SentItem, TransmitStatus};
 
 /// An outbox shared by a hub and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
@@ -120,14 +123,15 @@ pub struct Outbox {
     ids: SequenceIdGenerator,
     /// The total number of deliveries, which is also the delivery number of the next one.
     delivery_count: u64,
-    /// The payloads and metadata of the queued messages, in bytes. `on_added` and `on_removed` change it.
+    /// The payloads and metadata of the queued messages, and the memory of `removals`, in bytes. `on_added` and
+    /// `on_removed` change it.
     content_bytes: usize,
     limits: OutboxLimits,
     /// The totals of the session's hub, while it has the session.
     counters: Option<Arc<SessionCounters>>,
-    /// The last id that was assigned before a restart or a move to another gateway. The outbox's limits are
-    /// doubled until the client has acknowledged this id (R14). `None` while the normal limits apply.
-    restored_up_to: Option<SequenceId>,
+    /// One more than the last id that was assigned before a restart or a move to another gateway. The outbox's limits
+    /// are doubled until the client has acknowledged all lower ids (R14). `None` while the normal limits apply.
+    restored_below: Option<NonZeroU64>,
     /// True once `free` has dropped the messages, usually because the session is ending. Ids are still
     /// assigned, but messages are not stored.
     is_freed: bool,
@@ -158,6 +162,7 @@ pub struct Outbox {
     /// The resume check, which detects a rollback from the client's first sequence ack after a restart or a
     /// move (R12). Set while that ack is awaited.
     resume_check: Option<Box<ResumeCheck>>,
+    removals: Option<Box<RemovalNotices>>,
 }
 
 impl Outbox {
@@ -174,7 +179,7 @@ impl Outbox {
             is_remote: false,
             is_ending: false,
             fill_level: 0,
-            restored_up_to: None,
+            restored_below: None,
             request_limits,
             ids: SequenceIdGenerator::default(),
             ack_floor_tracker: AckFloorTracker::default(),
@@ -191,6 +196,7 @@ impl Outbox {
             charge: MemoryCharge::default(),
             observers: None,
             resume_check: None,
+            removals: None,
         }
     }
 
@@ -256,9 +262,9 @@ impl Outbox {
             .set(self.overhead_bytes() + self.socket.replies.bytes() + self.request_bytes);
     }
 
-    /// Returns the memory of the entry buffer and the fixed cost of pending requests, in bytes.
+    /// Returns the memory of the entry buffer and the removal notices, and the fixed cost of pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
-        self.entries.memory_bytes() + self.requests * REQUEST_BYTES
+        self.entries.memory_bytes() + self.removal_bytes() + self.requests * REQUEST_BYTES
     }
 
     /// Returns the memory of the entry buffer, in bytes.
@@ -283,10 +289,11 @@ impl Outbox {
         if !self.subprotocol.is_reliable() || self.is_freed {
             return None;
         }
-        match self.first_unacknowledged() {
-            Some((first, _)) => Some(first - 1),
-            None => Some(self.ids.last()),
-        }
+        let floor = match self.first_unacknowledged() {
+            Some((first, _)) => first - 1,
+            None => self.ids.last(),
+        };
+        Some(floor.min(self.ack_floor_max()))
     }
 
     /// Takes the pending ack floor update, if any, and returns the floor. The caller must write it to the
@@ -322,7 +329,7 @@ impl Outbox {
     /// acknowledged more than the log shows, so the limits are doubled until it has acknowledged all restored
     /// messages (R14).
     pub fn on_restored(&mut self) {
-        self.restored_up_to = Some(self.ids.last());
+        self.restored_below = Some(NonZeroU64::MIN.saturating_add(self.ids.last()));
     }
 
     /// Returns the state of the sequence id generator, for a checkpoint.
@@ -440,7 +447,7 @@ impl Outbox {
                 || self.content_bytes > self.limits.bytes_max.saturating_mul(factor)
         };
         // This runs twice per delivery, so the common case is checked first.
-        is_over(1) && (self.restored_up_to.is_none() || is_over(2))
+        is_over(1) && (self.restored_below.is_none() || is_over(2))
     }
 
     /// Returns the limits on the queued messages.
@@ -495,6 +502,7 @@ impl Outbox {
     /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
     pub fn free(&mut self) {
         self.is_freed = true;
+        self.removals = None;
         let discarded = std::mem::take(&mut self.entries).len();
         self.departures.discarded += discarded as u64;
         self.on_removed(discarded, self.content_bytes);
@@ -526,9 +534,10 @@ impl Outbox {
         if !self.subprotocol.is_reliable() {
             return;
         }
+        self.drop_removals_before(id);
         self.drop_up_to(id);
-        if self.restored_up_to.is_some_and(|last| id >= last) {
-            self.restored_up_to = None;
+        if self.restored_below.is_some_and(|end| id >= end.get() - 1) {
+            self.restored_below = None;
         }
         self.shrink_if_empty();
         if self.observers.is_some() {
@@ -628,11 +637,19 @@ impl Outbox {
         self.update_charge();
     }
 
+    /// Returns false if the first entry must stay even if it has expired, because the ack floor can't pass it yet.
+    fn may_drop_first(&self) -> bool {
+        let is_within_floor = |entry: OutboxEntry<'_>| entry.id <= self.ack_floor_max();
+        self.removals.is_none() || self.entries.get(0).is_some_and(is_within_floor)
+    }
+
     /// Removes the entries up to and including `id`, and the entries of expired messages right after them.
     fn drop_up_to(&mut self, id: SequenceId) {
         let entries_before = self.entries.len();
         let mut removed_bytes = 0;
-        while let Some(removed) = self.entries.pop_run(id) {
+        while self.may_drop_first()
+            && let Some(removed) = self.entries.pop_run(id)
+        {
             let count = match removed {
                 Removed::Expired => {
                     self.departures.expired += 1;

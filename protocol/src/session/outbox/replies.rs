@@ -159,10 +159,6 @@ impl Replies {
         self.sent += 1;
     }
 
-    pub fn mark_all_sent(&mut self) {
-        self.sent = self.queue.len();
-    }
-
     /// Takes back the last `count` replies that were handed to the writer.
     pub fn mark_unsent(&mut self, count: usize) {
         self.sent = self.sent.saturating_sub(count);
@@ -256,6 +252,7 @@ impl Reply {
                     + size_of_val(named.as_deref().unwrap_or_default())
                     + size_of_val(interrupted.as_slice())
             }
+            Downstream::Removed { groups, .. } => size_of_val(groups.as_slice()),
             Downstream::Connected { groups, .. } => {
                 size_of_val(groups.as_deref().unwrap_or_default())
             }

@@ -15,8 +15,8 @@ use super::replies::ReplyContent;
 use super::{AttachId, CloseRequest, Outbox, SharedMessage};
 use crate::log::{CurrentTime, Time};
 use crate::wire::{
-    Close, CompressedSizes, Encoding, Opcode, SequenceId, UnwrittenBytes, encode_downstream,
-    write_frame_header,
+    Close, CompressedSizes, Downstream, Encoding, GroupName, Opcode, SequenceId, UnwrittenBytes,
+    encode_downstream, write_frame_header,
 };
 
 /// The writer's next step after [`Outbox::transmit`].
@@ -37,6 +37,15 @@ pub enum TransmitStatus {
     Close(Close),
     /// Drop the socket without a close frame.
     Abort,
+}
+
+/// What [`Outbox::poll_event`] returns.
+#[derive(Debug)]
+pub enum ReaderEvent {
+    /// The session's next message.
+    Message(Arc<SharedMessage>),
+    /// The application has removed the session from these groups.
+    Removed(Vec<GroupName>),
 }
 
 /// One reply or message in the output of `Outbox::transmit`.
@@ -94,6 +103,9 @@ impl Outbox {
             let passed = if skips_messages { u64::MAX } else { number };
             if let Some(reply) = self.socket.replies.next_due(passed) {
                 match reply {
+                    // The notice must not overtake the messages before it. The next socket gets it again.
+                    ReplyContent::Message(Downstream::Removed { .. })
+                        if skips_messages || !self.is_extended => {}
                     ReplyContent::Message(message) => {
                         encode_downstream(self.subprotocol.encoding(), message, out)
                     }
@@ -216,16 +228,16 @@ impl Outbox {
         Poll::Ready(CompressedSizes::default())
     }
 
-    /// Removes and returns an unreliable session's next message, for a writer that does not send frames. Replies are
-    /// dropped. Returns `None` when the socket is to be closed. After `Pending`, `waker` is woken when there is more
+    /// Removes and returns an unreliable session's next message or removal, for a writer that does not send frames. Other
+    /// replies are dropped. Returns `None` when the socket is to be closed. After `Pending`, `waker` is woken when there is more
     /// to do.
-    pub fn poll_message(
-        &mut self,
-        attach_id: AttachId,
-        waker: &Waker,
-    ) -> Poll<Option<Arc<SharedMessage>>> {
+    pub fn poll_event(&mut self, attach_id: AttachId, waker: &Waker) -> Poll<Option<ReaderEvent>> {
         if self.should_abort_write(attach_id, waker) || self.socket.is_token_refused() {
             return Poll::Ready(None);
+        }
+        if let Some(groups) = self.take_due_removal() {
+            self.drop_written();
+            return Poll::Ready(Some(ReaderEvent::Removed(groups)));
         }
         let message = self.entries.get(0).and_then(|entry| entry.message.cloned());
         if message.is_some() {
@@ -235,13 +247,27 @@ impl Outbox {
             let end = self.cursor_number();
             self.notify_transmitted(|number| number < end);
         }
-        self.socket.replies.mark_all_sent();
         self.drop_written();
         if message.is_some() || self.socket.closing.is_some() {
-            return Poll::Ready(message);
+            return Poll::Ready(message.map(ReaderEvent::Message));
         }
         self.socket.writer_waker = Some(waker.clone());
         Poll::Pending
+    }
+
+    /// Passes the replies that precede the next message, up to the first removal. Returns that removal's groups.
+    fn take_due_removal(&mut self) -> Option<Vec<GroupName>> {
+        while let Some(reply) = self.socket.replies.next_due(self.cursor_number()) {
+            let groups = match reply {
+                ReplyContent::Message(Downstream::Removed { groups, .. }) => Some(groups.clone()),
+                ReplyContent::Message(_) | ReplyContent::Ping(_) | ReplyContent::Hold => None,
+            };
+            self.socket.replies.mark_sent();
+            if groups.is_some() {
+                return groups;
+            }
+        }
+        None
     }
 
     /// Returns the time until which messages wait for the client's first sequence ack, if any do. The writer

@@ -453,6 +453,10 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
             removals: object.saturating_u32(Property::Removals)?.unwrap_or(0),
             interrupted: group_list(object, Property::Interrupted)?.unwrap_or_default(),
         },
+        "removed" => Downstream::Removed {
+            groups: group_list(object, Property::Groups)?.unwrap_or_default(),
+            revision: object.integer(Property::Revision)?.unwrap_or(0),
+        },
         "unsubscribed" => Downstream::Unsubscribed {
             subscription: subscription(object)?,
             error: required_error(object)?,

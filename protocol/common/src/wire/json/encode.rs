@@ -164,6 +164,7 @@ impl Properties for Downstream {
                 removals,
                 interrupted,
             } => renewed(object, groups, named.as_deref(), *removals, interrupted),
+            Self::Removed { groups, revision } => removed(object, groups, *revision),
             Self::Unsubscribed {
                 subscription,
                 error,
@@ -584,6 +585,16 @@ fn renewed<M: SerializeMap>(
         object.serialize_entry("interrupted", &group_names(interrupted))?;
     }
     Ok(())
+}
+
+fn removed<M: SerializeMap>(
+    object: &mut M,
+    groups: &[GroupName],
+    revision: u64,
+) -> Result<(), M::Error> {
+    system_event(object, "removed")?;
+    object.serialize_entry("groups", &group_names(groups))?;
+    object.serialize_entry("revision", &revision)
 }
 
 fn group_names(groups: &[GroupName]) -> Vec<&str> {

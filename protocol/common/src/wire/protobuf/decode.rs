@@ -370,6 +370,12 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             removals: renewed.removals,
             interrupted: group_list(&renewed.interrupted)?,
         },
+        Some(DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Removed(removed)),
+        })) => Downstream::Removed {
+            groups: group_list(&removed.groups)?,
+            revision: removed.revision,
+        },
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
             error: if ack.success {

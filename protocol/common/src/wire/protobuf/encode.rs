@@ -77,6 +77,12 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             removals: *removals,
             interrupted: group_names(interrupted),
         })),
+        Downstream::Removed { groups, revision } => {
+            system(System::Removed(system_message::Removed {
+                groups: group_names(groups),
+                revision: *revision,
+            }))
+        }
         Downstream::Unsubscribed {
             subscription,
             error: cause,

@@ -431,7 +431,7 @@ pub struct Delivery {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SystemMessage {
-    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001, 1002, 1003")]
+    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001, 1002, 1003, 1004")]
     pub message: ::core::option::Option<system_message::Message>,
 }
 /// Nested message and enum types in `SystemMessage`.
@@ -487,6 +487,15 @@ pub mod system_message {
         #[prost(string, repeated, tag = "4")]
         pub named: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
+    /// The application has removed an extended session from groups. It comes in order with the messages.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Removed {
+        #[prost(string, repeated, tag = "1")]
+        pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// Greater for each later removal. After a resume, a removal may come again.
+        #[prost(uint64, tag = "2")]
+        pub revision: u64,
+    }
     /// Answers the resume of a session that has ended. From `known_from` on, an ack id below 2^52 was executed
     /// if and only if it is listed.
     #[derive(Clone, PartialEq, ::prost::Message)]
@@ -520,6 +529,9 @@ pub mod system_message {
         /// An Oncewire extension.
         #[prost(message, tag = "1003")]
         Ended(Ended),
+        /// An Oncewire extension.
+        #[prost(message, tag = "1004")]
+        Removed(Removed),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,9 +2,9 @@
 
 use crate::hub::features::HubState;
 use crate::hub::state::session::Session;
-use crate::log::{LogEpoch, MessageRef, Offset};
+use crate::log::{LogEpoch, MessageRef, Offset, Time};
 use crate::session::SharedMessage;
-use crate::wire::Sender;
+use crate::wire::{GroupName, Sender};
 
 /// The start of what a new session with one group receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,6 +15,15 @@ pub struct ReaderStart {
     pub after: MessageRef,
     /// False if messages that the rewind asked for may be missing.
     pub is_complete: bool,
+    /// False if the group has no history.
+    pub has_history: bool,
+}
+
+/// Returns true if the history of `group` has all that a reader has missed after `place`.
+pub fn can_continue(state: &HubState, group: &GroupName, place: MessageRef, now: Time) -> bool {
+    let view = state.history_view(group, now.max(state.time()));
+    let has_all_messages = view.is_some_and(|view| view.pruned.place() <= place);
+    has_all_messages && state.history.partial_sends.last_to(group) <= place.offset
 }
 
 /// Returns the start of a new session with one group.
@@ -31,6 +40,7 @@ pub fn start_of(session: &Session, state: &HubState, epoch: LogEpoch) -> ReaderS
         epoch,
         after,
         is_complete: rewind.is_none_or(|rewind| rewind.is_complete),
+        has_history: rewind.is_some(),
     }
 }
 

@@ -61,6 +61,7 @@ fn the_encoding_of_chunks_is_stable() {
         ("tombstones", chunk_with_tombstones()),
         ("flagged", chunk_with_flag()),
         ("removals", chunk_with_removals()),
+        ("removal-notice", chunk_with_removal_notice()),
     ];
     check(
         "chunks.txt",
@@ -75,6 +76,16 @@ fn chunk_with_flag() -> ChunkCheckpoint {
     let token = &mut chunk.sessions[0].token;
     token.state_renewals = 3;
     token.is_flagged = true;
+    chunk
+}
+
+fn chunk_with_removal_notice() -> ChunkCheckpoint {
+    let mut chunk = chunk();
+    chunk.sessions[0].removals = vec![RemovalNotice {
+        after: 1,
+        offset: Offset(7),
+        groups: vec![GroupName::new("a").unwrap()],
+    }];
     chunk
 }
 
@@ -590,6 +601,7 @@ fn session() -> SessionCheckpoint {
         gets_tombstone: false,
         client: Some(ClientKey::of(None, "client")),
         overtaken: vec![3, 1],
+        removals: Vec::new(),
     }
 }
 

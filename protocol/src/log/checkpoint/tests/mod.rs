@@ -216,6 +216,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     gets_tombstone: false,
                     client: None,
                     overtaken: Vec::new(),
+                    removals: Vec::new(),
                 }
             },
         )
