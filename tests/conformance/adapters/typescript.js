@@ -25,6 +25,8 @@ const FEATURES = [
   "rightsHistory",
   "strictGaps",
   "badRoutes",
+  "everyGap",
+  "serverGroups",
 ];
 /** Around a write to the store, so that kills fall on both sides of it. */
 const STORE_DELAYS_MS = [0, 0, 0, 3, 30];
@@ -81,8 +83,12 @@ function getUrlFrom(route) {
   };
 }
 
+function storePathIn(directory) {
+  return path.join(directory, "store");
+}
+
 function slowStore(directory) {
-  const store = fileStore(path.join(directory, "store"));
+  const store = fileStore(storePathIn(directory));
   async function delay() {
     const index = Math.floor(Math.random() * STORE_DELAYS_MS.length);
     if (STORE_DELAYS_MS[index] > 0) await sleep(STORE_DELAYS_MS[index]);
@@ -100,6 +106,7 @@ function slowStore(directory) {
 
 function newClient(settings) {
   const { route, protocol, responseTimeoutMs, outstandingMax } = settings;
+  const plainConsumer = { store: fileStore(storePathIn(settings.directory)) };
   const consumer = {
     store: slowStore(settings.directory),
     acknowledge: "processed",
@@ -110,15 +117,14 @@ function newClient(settings) {
     protocol,
     responseTimeoutMs,
     maxOutstanding: outstandingMax,
-    ...(settings.isConsumer && consumer),
+    ...(settings.isConsumer && (settings.isPlain ? plainConsumer : consumer)),
   });
   client.on("connected", ({ connectionId }) =>
     report("session", { connectionId }),
   );
   client.on("gap", ({ group, error }) => {
     for (const reader of handles.keys()) reportGaps(reader);
-    // The protocol has no event for a lost group. Another gap comes if it returns.
-    if (!error) report("gap", { group });
+    report("gap", { group, error: error && String(error) });
   });
   for (const name of ["disconnected", "renewed", "gap", "sessionLost"]) {
     client.on(name, (event) => console.error(name, JSON.stringify(event)));
@@ -141,7 +147,7 @@ async function start(settings) {
       for (const { type, data, result } of pending) {
         if (type === "publish") void answer({ text: data.text }, result);
       }
-      void readMessages(settings.isConsumer);
+      void readMessages(settings);
       return;
     } catch (error) {
       console.error(`the start fails with ${error}`);
@@ -150,13 +156,13 @@ async function start(settings) {
   }
 }
 
-async function readMessages(isConsumer) {
+async function readMessages({ isConsumer, isPlain }) {
   for await (const message of client.messages()) {
     const { group, watermark } = message;
     report("message", { group, watermark, ...contentOf(message) });
     if (!isConsumer) continue;
     await new Promise((resolve) => (onProcessed = resolve));
-    void message.processed();
+    if (!isPlain) void message.processed();
   }
 }
 

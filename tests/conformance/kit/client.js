@@ -8,6 +8,10 @@ import { Adapter } from "../world/adapter.js";
 
 /** Stands for a gap among the texts of a group. */
 export const GAP = "(gap)";
+/** Stands for a gap with an error, which says that the group is lost. */
+export const LOSS = "(gap with an error)";
+/** Takes the place of a group for direct messages. */
+export const DIRECT = undefined;
 
 export class Client {
   /** The current process. */
@@ -94,6 +98,11 @@ export class Client {
 
   /** Returns the group's texts and gaps so far. */
   read(group) {
+    return this.readWithLosses(group).filter((entry) => entry !== LOSS);
+  }
+
+  /** Like `read`, but with the gaps that have an error. */
+  readWithLosses(group) {
     if (!this.#read.has(group)) this.#read.set(group, []);
     return this.#read.get(group);
   }
@@ -117,13 +126,15 @@ export class Client {
     if (event === "outcome") this.#onOutcome(fields);
     if (event !== "gap" && event !== "message") return;
 
-    if (typeof group !== "string") throw new Error(`a ${event} has no group`);
+    if (typeof group !== "string" && !this.has("everyGap")) {
+      throw new Error(`a ${event} has no group`);
+    }
     if (event === "gap") {
-      this.read(group).push(GAP);
+      this.readWithLosses(group).push(fields.error ? LOSS : GAP);
       return;
     }
     if (typeof text !== "string") throw new Error("a message has no text");
-    this.read(group).push(text);
+    this.readWithLosses(group).push(text);
     if (this.#settings.isConsumer && this.isProcessing) {
       this.#tell("processed", { group });
     }

@@ -265,6 +265,8 @@ export class Application {
       case "message":
         return this.#onMessage(fields, adapter);
       case "gap":
+        // A lost group must have another gap when it returns, and a world has no direct messages.
+        if (fields.error || !(fields.group ?? fields.reader)) return;
         return world.readers.find(fields).onGap();
       case "ready":
         return world.readers.find(fields).onReady();
