@@ -137,7 +137,10 @@ fn a_lagging_holder_catches_up_before_it_names_the_groups() {
     cluster.catch_up(B);
 
     let ann = cluster.move_to(A, &ann);
-    assert_eq!(cluster[A].read_frames(&ann), ["renewed [a] named [a b]"]);
+    assert_eq!(
+        cluster[A].read_frames(&ann),
+        ["renewed [a] named [a b]", "removed [b] @3"]
+    );
 }
 
 #[test]
