@@ -1,5 +1,5 @@
 /**
- * Declares the tests that put a client through the kit's scenarios and each kind of world. `ONCEWIRE_SEED` selects other worlds, and
+ * Declares the tests that put a client through the kit's scenarios, each kind of world, and each mix. `ONCEWIRE_SEED` selects other worlds, and
  * `ONCEWIRE_FULL_SIZE=1` more and longer ones. A seed repeats the steps, but not their timing.
  */
 import assert from "node:assert/strict";
@@ -12,6 +12,8 @@ import {
   IS_FULL_SIZE,
 } from "../support/js/deployment.js";
 import { runKit } from "./commands.js";
+import { MIXES, mixesFor, mixFaults } from "./kit/mix.js";
+import { Stage } from "./kit/stage.js";
 import { KINDS, play } from "./world/kinds.js";
 import { CONFIG, World } from "./world/world.js";
 
@@ -47,6 +49,38 @@ export function describeClient(level, adapters, { protocol } = {}) {
     });
   }
   describeWorlds(level, adapters);
+  describeMixes(level, adapters);
+}
+
+/** The forms take turns, and so do the encodings. */
+function describeMixes(level, adapters) {
+  const forms = Object.entries(adapters);
+  describe(`seed ${SEED}`, { concurrency: MIXES.length }, () => {
+    for (let turn = 0; turn < WORLDS_OF_EACH_KIND * MIXES.length; turn++) {
+      const mix = MIXES[turn % MIXES.length];
+      const [form, command] = forms[turn % forms.length];
+      const number = turn + 1;
+      test(`mix ${number}, ${form} gets every message or a gap, ${mix.name}`, (t) =>
+        testMix(t, { number, mix, command, level }));
+    }
+  });
+}
+
+async function testMix(t, { number, mix, command, level }) {
+  const { gateways } = await sharedDeployment(1);
+  const options = { command, protocol: "json" };
+  const stage = new Stage(gateways[0], `m${number}`, options);
+  try {
+    await stage.prepare(t);
+    const { features } = stage.client.adapter;
+    assert.ok(mixesFor(level, features).includes(mix), "a feature is missing");
+    const isProtobuf = features.includes("protobuf") && number % 2 === 0;
+    if (isProtobuf) options.protocol = "protobuf";
+    await mixFaults(stage, mix, `${SEED} ${number}`);
+  } catch (error) {
+    const lines = [error.message, commandFor(`mix ${number}`), ...stage.trace];
+    throw new Error(lines.join("\n"), { cause: error });
+  }
 }
 
 /** The forms take turns, and so do the deployments. */
@@ -80,7 +114,11 @@ async function testWorld(t, { number, kind, count, command, level }) {
     }
     await play(world, kind, ROUNDS);
   } catch (error) {
-    const lines = [error.message, commandFor(number), ...world.trace];
+    const lines = [
+      error.message,
+      commandFor(`world ${number}`),
+      ...world.trace,
+    ];
     throw new Error(lines.join("\n"), { cause: error });
   }
 }
@@ -94,9 +132,9 @@ export function sharedDeployment(count) {
   return deployments.get(count);
 }
 
-/** Returns the command that repeats one world. */
-function commandFor(number) {
+/** Returns the command that repeats one world or mix. */
+function commandFor(name) {
   const size = IS_FULL_SIZE ? "ONCEWIRE_FULL_SIZE=1 " : "";
   const file = path.relative(process.cwd(), process.argv[1]);
-  return `${size}ONCEWIRE_SEED=${SEED} node --test --test-name-pattern="world ${number}," ${file}`;
+  return `${size}ONCEWIRE_SEED=${SEED} node --test --test-name-pattern="${name}," ${file}`;
 }

@@ -20,6 +20,8 @@ export class Client {
   connectionId;
   /** While this is false, a consumer is not told that its messages are processed. */
   isProcessing = true;
+  /** If it is set, it gets each `message` and `gap` with its adapter, and must send `processed` itself. */
+  onRead;
   #trial;
   #command;
   #settings;
@@ -53,10 +55,10 @@ export class Client {
     this.#tell("start", this.#settings);
   }
 
-  /** Starts another process, with the same directory and settings. */
-  async restart() {
+  /** Starts another process, with the same directory and settings, apart from `changes`. */
+  async restart(changes = {}) {
     await this.#launch();
-    this.start({});
+    this.start(changes);
   }
 
   stop({ endSession }) {
@@ -108,8 +110,8 @@ export class Client {
   }
 
   async #launch() {
-    this.adapter = new Adapter(this.#trial, this.#command, (event) =>
-      this.#onEvent(event),
+    this.adapter = new Adapter(this.#trial, this.#command, (event, adapter) =>
+      this.#onEvent(event, adapter),
     );
     await this.adapter.greeted();
   }
@@ -119,7 +121,7 @@ export class Client {
     this.adapter.tell(command, fields);
   }
 
-  #onEvent(fields) {
+  #onEvent(fields, adapter) {
     const { event, group, text } = fields;
     this.#trial.note(`from the adapter: ${show(fields)}`);
     if (event === "session") this.connectionId = fields.connectionId;
@@ -129,6 +131,7 @@ export class Client {
     if (typeof group !== "string" && !this.has("everyGap")) {
       throw new Error(`a ${event} has no group`);
     }
+    if (this.onRead) return this.onRead(fields, adapter);
     if (event === "gap") {
       this.readWithLosses(group).push(fields.error ? LOSS : GAP);
       return;

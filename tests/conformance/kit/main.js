@@ -7,6 +7,7 @@ import { Adapter } from "../world/adapter.js";
 import { KINDS, play } from "../world/kinds.js";
 import { Trial } from "../world/trial.js";
 import { CONFIG, World } from "../world/world.js";
+import { mixFaults, mixesFor } from "./mix.js";
 import { parseOptions, USAGE } from "./options.js";
 import { Report } from "./report.js";
 import { inScope } from "./scope.js";
@@ -36,10 +37,11 @@ class Kit {
     if (this.#report.hasFailures) return this.#report.finish();
 
     this.#deployment = await this.#deploy(t);
-    if (only !== "random") await this.#runScenarios();
+    if (!only || only === "scenarios") await this.#runScenarios();
     // A client that breaks a rule would fail here too, with a longer trace.
     if (only !== "scenarios" && !this.#report.hasFailures) {
-      await this.#runWorlds();
+      if (only !== "mixes") await this.#runWorlds();
+      await this.#runMixes();
     }
     return this.#report.finish();
   }
@@ -126,6 +128,27 @@ class Kit {
     await this.#attempt({ name, repeat }, world, async (t) => {
       await world.prepare(t, command, { level, showsFrames: true });
       await play(world, kind, ROUNDS);
+    });
+  }
+
+  async #runMixes() {
+    const { level, jobs } = this.#options;
+    const runs = mixesFor(level, this.#features).flatMap((mix) =>
+      this.#protocols.map((protocol) => ({ mix, protocol })),
+    );
+    await inParallel(runs, jobs, (run) => this.#runMix(run));
+  }
+
+  async #runMix({ mix, protocol }) {
+    const { seed } = this.#options;
+    const user = `m${++this.#userCount}`;
+    const options = { ...this.#options, protocol };
+    const stage = new Stage(this.#deployment.gateways[0], user, options);
+    const name = `every message or a gap, ${mix.name} (${protocol})`;
+    const repeat = `--only mixes --protocol ${protocol} --seed ${seed}`;
+    await this.#attempt({ name, repeat }, stage, async (t) => {
+      await stage.prepare(t);
+      await mixFaults(stage, mix, `${seed} ${name}`);
     });
   }
 

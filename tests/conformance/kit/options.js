@@ -13,7 +13,7 @@ Judges a client by the specification for clients. COMMAND starts its adapter, as
 
   --level N        the rules of the levels 1 to N, and then the random test. N is 1, 2, 3 or 4
   --rule 2.3       only the scenarios of this rule. It can be repeated
-  --only PART      only the "scenarios", or only the "random" test
+  --only PART      only the "scenarios", the "random" test, or the "mixes" of that test
   --protocol NAME  only "json", or only "protobuf". Default: all that the adapter announces
   --seed N         selects other faults for the random test. Default: 1
   --jobs N         how many adapters run at a time. Default: 8
@@ -54,9 +54,9 @@ export function parseOptions(words) {
   if (values.level === undefined) throw new Error("--level is missing");
   const level = numberOf(values, "level", LEVEL_MAX);
   for (const rule of values.rule) checkRule(rule, level);
-  const only = choiceOf(values, "only", ["scenarios", "random"]);
-  if (only === "random" && values.rule.length > 0) {
-    throw new Error("--rule selects scenarios, and --only random runs none");
+  const only = choiceOf(values, "only", ["scenarios", "random", "mixes"]);
+  if (only && only !== "scenarios" && values.rule.length > 0) {
+    throw new Error(`--rule selects scenarios, and --only ${only} runs none`);
   }
   return {
     command,

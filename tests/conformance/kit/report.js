@@ -12,9 +12,14 @@ const TRACE_LINES_MAX = 80;
 const SUSPECTS = [
   [/has \S+ (twice|too late)/, "Reading once and in order", "1.4 3.1 3.5"],
   [
-    /has missed|a new message for/,
+    /has missed \d|a new message for/,
     "Missing nothing without a gap",
     "1.6 1.15 1.16 3.1 3.2 3.5 3.6 3.7 3.9 4.4 4.5 4.6 4.8",
+  ],
+  [
+    /, or a gap|" without a gap/,
+    "Every message or a gap",
+    "1.19 1.20 2.13 3.10 4.10",
   ],
   [/a gap without a cause/, "Reporting no false gap", "1.4 1.16 3.2 3.4 3.7"],
   [

@@ -163,6 +163,24 @@ export class Stage extends Trial {
     await this.#witness.request({ type: "transaction", messages });
   }
 
+  /** The server sends to a group, or with `DIRECT` to the user. */
+  async sendAsServer(group, text) {
+    const path = group ? `groups/${group}` : `users/${this.token.user}`;
+    this.note(`the server sends ${show(text)} to ${path}`);
+    await this.hub.request("POST", `${path}/:send`, { body: text });
+  }
+
+  async addToGroup(group) {
+    this.note(`the server adds the user to ${group}`);
+    await this.hub.request("PUT", `users/${this.token.user}/groups/${group}`);
+  }
+
+  async removeFromGroup(group) {
+    this.note(`the server removes the user from ${group}`);
+    const path = `users/${this.token.user}/groups/${group}`;
+    await this.hub.request("DELETE", path);
+  }
+
   async endSession() {
     this.note(`the server ends the session ${this.connectionId}`);
     await this.hub.request("DELETE", `connections/${this.connectionId}`);
@@ -267,7 +285,7 @@ export class Stage extends Trial {
 
   /** Waits until the application has had a gap in the group. */
   untilGap(group) {
-    return this.until(`the event gap for ${group}`, () =>
+    return this.until(`the event gap for ${group ?? "direct messages"}`, () =>
       this.client.read(group).includes(GAP),
     );
   }

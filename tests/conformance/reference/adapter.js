@@ -39,7 +39,9 @@ function execute(command) {
   if (command.do === "stop") void stop();
 }
 
-report("hello", { features: ["protobuf", "leave"] });
+report("hello", {
+  features: ["protobuf", "leave", "everyGap", "serverGroups"],
+});
 readline
   .createInterface({ input: process.stdin })
   .on("close", stop)

@@ -63,6 +63,21 @@ describe("a scenario explains the bug", { concurrency: 4 }, () => {
   }
 });
 
+describe("the mixes fail a client that breaks", { concurrency: 4 }, () => {
+  // The seed stays 1, because another seed may have no step that provokes the bug.
+  for (const rule of ["1.19", "1.20", "3.10", "4.10"]) {
+    test(`rule ${rule}`, async () => {
+      const options = ["--level", 4, "--only", "mixes", ...PATIENCE];
+      const { output } = await runKit([
+        ...options,
+        "--",
+        ...reference(4, rule),
+      ]);
+      assert.match(output, /Every message or a gap depends on/);
+    });
+  }
+});
+
 function hasOwnBug({ rule, title }) {
   const bugs = Object.values(ORDINARY_BUGS);
   return bugs.some((bug) => bug.rule === rule && bug.title === title);

@@ -173,6 +173,7 @@ export class Client {
     if (name === "pong") this.#silenceFactor = 1;
     if (name === "ack") this.requests.onAck(frame);
     if (name === "message") this.#onMessage(frame);
+    if (name === "removed" && this.level >= 3) this.#onRemoved(frame);
     if (name === "renewed" && this.level >= 4) {
       this.session.removals = frame.removals ?? 0;
       this.groups.onRenewed(frame);
@@ -184,10 +185,13 @@ export class Client {
     const sequenceId = this.breaks("1.15") ? this.#lastSequenceId : 0;
     this.session = { ...frame, sequenceId, removals: 0, resumeCount: 0 };
     this.session.subject = this.#subject();
+    this.session.removedAt = 0;
+    const hasLostSession = this.#firstToken !== undefined;
     this.#firstToken ??= frame.reconnectionToken;
     if (this.breaks("1.2")) this.session.reconnectionToken = this.#firstToken;
     this.#needsUrl = false;
     this.report("session", { connectionId: frame.connectionId });
+    if (hasLostSession && !this.breaks("1.19")) this.report("gap", {});
     this.groups.onConnected(frame);
     this.socket = socket;
     this.requests.onConnected(frame);
@@ -200,8 +204,19 @@ export class Client {
     const isNew = this.breaks("1.4") ? step <= 1 : step > 0;
     if (!isNew && this.breaks("1.5")) return;
     session.sequenceId = Math.max(session.sequenceId, message.sequenceId);
-    if (isNew) this.groups.onMessage(message);
+    if (isNew) this.#deliver(message);
     this.socket.send({ type: "sequenceAck", sequenceId: session.sequenceId });
+  }
+
+  #deliver(message) {
+    if (message.group) this.groups.onMessage(message);
+    else this.report("message", { text: message.data });
+  }
+
+  #onRemoved({ groups, revision }) {
+    if (revision <= this.session.removedAt && !this.breaks("3.11")) return;
+    this.session.removedAt = revision;
+    this.groups.onRemoved(groups);
   }
 
   #onClose(code) {

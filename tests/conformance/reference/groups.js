@@ -7,6 +7,8 @@ class Group {
   /** True once the session has been in it. */
   isRead = false;
   isInterrupted = false;
+  /** True from the report that the session is out of it, until a sign that it is back. */
+  isLost = false;
   place;
   /** True while its messages are dropped until the ack of a continuation. */
   isContinuing = false;
@@ -61,6 +63,8 @@ export class Groups {
       }
       onOutcome(outcome);
     };
+    const isOut = this.#get(name).isLost && !requests.hasJoin(name);
+    if (isOut && !breaks("3.12")) return onAck("acknowledged");
     requests.add({
       frame: { type: "leaveGroup", group: name },
       onOutcome: onAck,
@@ -77,6 +81,8 @@ export class Groups {
       if (isRolledBack(group.place, position) && !breaks("3.3")) {
         group.place = undefined;
       }
+      const isOut = group.isInterrupted && !isNamed && !group.isJoined;
+      if (isOut && !breaks("1.20")) this.#lose(group, "the session was lost");
       const isNew = !group.isRead && !group.isInterrupted;
       if (isNew && isNamed && !breaks("3.2")) group.place = position;
       const canContinue = level >= 3 && group.isInterrupted && group.place;
@@ -99,8 +105,20 @@ export class Groups {
       const isMember = groups.includes(group.name);
       const isLost = !isMember && !breaks("4.4");
       const wasLost = interrupted.includes(group.name) && !breaks("4.5");
-      if (group.isRead && (isLost || wasLost)) group.isInterrupted = true;
+      if (group.isRead && wasLost) group.isInterrupted = true;
+      if (group.isRead && isLost) this.#lose(group, "renewed lacks it");
       if (isMember && !group.isContinuing && !breaks("4.6")) this.#enter(group);
+    }
+  }
+
+  onRemoved(names) {
+    const { breaks } = this.#client;
+    for (const name of names) {
+      if (breaks("3.10")) continue;
+      if (breaks("4.10") && this.#members?.has(name)) continue;
+      const group = this.#get(name);
+      this.#lose(group, "the server has removed the session");
+      if (breaks("no gap at the return")) group.isInterrupted = false;
     }
   }
 
@@ -133,6 +151,8 @@ export class Groups {
     if (isEarly && !breaks("3.5")) return;
     if (!group.isJoined && breaks("1.6") && !data.startsWith("marker")) return;
 
+    if (breaks("4.10") && this.#members?.has(name) === false) return;
+
     if (breaks("3.9")) group.isInterrupted = false;
     const isGapLate = breaks("4.6") || breaks("late gap");
     if (!isGapLate && !isEarly) this.#enter(group);
@@ -153,7 +173,14 @@ export class Groups {
   #enter(group) {
     if (group.isInterrupted) this.#client.report("gap", { group: group.name });
     group.isInterrupted = false;
+    group.isLost = false;
     group.isRead = true;
+  }
+
+  #lose(group, error) {
+    if (!group.isLost) this.#client.report("gap", { group: group.name, error });
+    group.isInterrupted = true;
+    group.isLost = true;
   }
 
   #onJoined(group, { position }) {
@@ -166,6 +193,7 @@ export class Groups {
   #rejoin(group) {
     this.#ask(group, {}, (outcome, ack) => {
       if (outcome === "acknowledged") this.#onJoined(group, ack);
+      else this.#lose(group, outcome);
     });
   }
 
@@ -173,6 +201,7 @@ export class Groups {
     const { breaks, session } = this.#client;
     const fields = { rewind: `${group.place}~${group.place}` };
     group.isContinuing = true;
+    group.isLost = false;
     this.#ask(group, fields, (outcome, ack) => {
       if (isTemporary(outcome) && !breaks("3.6")) {
         const retry = () => {
@@ -183,7 +212,7 @@ export class Groups {
       }
       if (outcome !== "acknowledged" && breaks("3.8")) return;
       group.isContinuing = false;
-      if (outcome !== "acknowledged") return;
+      if (outcome !== "acknowledged") return this.#lose(group, outcome);
       group.dropThrough = ack.rewoundAfter ?? 0;
       if (ack.complete || (breaks("3.7") && ack.rewound > 10)) {
         group.isInterrupted = false;

@@ -52,6 +52,11 @@ export const ORDINARY_BUGS = {
     title: "what a session has got before its join's ack is lost with a gap",
     message: /waiting for the event gap/,
   },
+  "no gap at the return": {
+    rule: "3.10",
+    title: "a group that the server adds again has another gap first",
+    message: /the application got "b" before the gap/,
+  },
   "late gap": {
     rule: "3.7",
     title: "without history, the gap comes before the next message",

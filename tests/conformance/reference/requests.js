@@ -47,6 +47,13 @@ export class Requests {
     );
   }
 
+  /** Like `isJoining`, but a join that waits to be sent counts too. */
+  hasJoin(group) {
+    return this.#queue.some(
+      ({ frame }) => frame.type === "joinGroup" && frame.group === group,
+    );
+  }
+
   publish(group, data, onOutcome) {
     const frame = { type: "sendToGroup", group, dataType: "text", data };
     this.add({ frame, onOutcome });

@@ -1,7 +1,7 @@
 /** Level 3: reading across lost sessions. */
 import assert from "node:assert/strict";
 
-import { GAP } from "../kit/client.js";
+import { GAP, LOSS } from "../kit/client.js";
 import { ROLES } from "../kit/stage.js";
 import { HISTORY_MAX } from "../world/world.js";
 import { expectJoinsFirst, numbered, refusalOf } from "./shared.js";
@@ -282,7 +282,7 @@ const CONTINUATIONS = [
  */
 async function expectGapFirst(stage, early, prompt, last) {
   const { client, plain, tap } = stage;
-  const read = client.read(plain);
+  const read = client.readWithLosses(plain);
   const start = read.length;
   await stage.loseSession();
   await stage.untilNewSession({ onHandshake: holdNewSession });
@@ -304,7 +304,7 @@ async function expectGapFirst(stage, early, prompt, last) {
   stage.socket.inject(...delayed);
 
   await stage.until("the event gap", () => read.includes(GAP, start));
-  const first = read[start];
+  const first = read.slice(start).find((entry) => entry !== LOSS);
   assert.ok(first === GAP, `the application got "${first}" before the gap`);
   await stage.deliver(plain, last);
 }

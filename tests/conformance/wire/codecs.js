@@ -56,6 +56,10 @@ const RENEWED = {
   3: ["interrupted", "string", "repeated"],
   4: ["named", "string", "repeated"],
 };
+const REMOVED = {
+  1: ["groups", "string", "repeated"],
+  2: ["revision", "number"],
+};
 const RANGE = { 1: ["first", "number"], 2: ["last", "number"] };
 const ENDED = {
   1: ["knownFrom", "number"],
@@ -66,6 +70,7 @@ const SYSTEM = {
   2: ["disconnected", { 2: ["message", "string"] }],
   1002: ["renewed", RENEWED],
   1003: ["ended", ENDED],
+  1004: ["removed", REMOVED],
   ...FUTURE,
 };
 const DOWN = {
