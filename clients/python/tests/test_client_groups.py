@@ -103,8 +103,9 @@ def test_an_empty_rewind_does_not_lose_what_was_dropped_for_it(script):
 
 
 def test_revisions_that_a_rollback_uses_again_are_no_repeats(script):
+    script.connect(10, ["a"])
     script.send(15)
-    script.connect(12)
+    script.connect(12, ["a"])
     script.send(13)
     assert script.received() == [15, "gap", 13]
 

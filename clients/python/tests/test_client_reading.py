@@ -396,7 +396,8 @@ def test_a_group_that_the_server_joins_needs_no_role(device, admin, waiting):
         send(admin, "room.a", "missed")
     client.publish("plain", "I am back")
     admin.request("PUT", f"groups/room.a/connections/{client.connection_id}")
-    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 1)
+    # One gap says that the client is out of the group, and one that it is back.
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 2)
 
 
 def test_a_reader_raises_without_its_right_and_goes_on_with_it(device, admin):

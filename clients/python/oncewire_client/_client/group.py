@@ -7,6 +7,9 @@ messages, as after a lost session, it *continues* the group:
 2. It joins again, with a rewind that starts at the group's place.
 3. The ack says after which sequence id to stop dropping (`rewoundAfter`), and whether
    history had every missed message (`complete`). If not, the reader gets a gap.
+
+A group that the server has taken away is not continued. Its reader gets one gap at once,
+and another when the session is in the group again.
 """
 
 import enum
@@ -82,6 +85,10 @@ class Group:
     """
     has_lost_rewind: bool = False
     """True if a session was lost before the ack of the join with `rewind`."""
+    is_removed: bool = False
+    """True from the gap that says that the session is out, until it is in again."""
+    owes_gap: bool = False
+    """True if the application has left before it had all messages, until it is back."""
 
     def __post_init__(self) -> None:
         """Restores the types that JSON has lost."""
@@ -99,7 +106,7 @@ class Group:
 
     def will_continue(self, is_named: bool) -> bool:
         """True if the next join asks for the messages that the group has missed."""
-        if self.state is not State.INTERRUPTED or self.start is None:
+        if self.state is not State.INTERRUPTED or self.start is None or self.is_removed:
             return False
         return is_named or (self.wish is Wish.JOIN and not self.is_added_by_server)
 
@@ -107,6 +114,8 @@ class Group:
         """True if a join or a leave has to be sent."""
         if self.state is State.LEFT:
             return self.wish in (Wish.JOIN, Wish.LEAVE)
+        if self.is_removed:
+            return self.rewind is not None
         is_wanted = is_named or self.wish is Wish.JOIN
         return is_wanted and self.state in (State.NEW, State.INTERRUPTED)
 
@@ -147,10 +156,20 @@ class Group:
         if self.state in (State.LIVE, State.REWINDING):
             self.state = State.INTERRUPTED
 
+    def on_removed(self, inbox: Inbox) -> None:
+        """The session is out of the group, and no message from before that will come."""
+        if self.state is State.LEFT or self.is_removed:
+            return
+        if self.state is State.REWINDING:
+            self.rewind = None
+        self.state = State.INTERRUPTED
+        self.is_removed = True
+        inbox.add_removal(self.name)
+
     def enter(self, inbox: Inbox) -> None:
         """The session is in the group, and no rewind will bring what it has missed."""
-        if self.state is State.INTERRUPTED:
-            inbox.add_gap(self.name)
+        if self.state is State.INTERRUPTED or self.owes_gap:
+            self._add_gap(inbox)
         if self.state is not State.REWINDING:
             self.state = State.LIVE
 
@@ -160,8 +179,9 @@ class Group:
         # An earlier join may have brought messages, which were dropped for lack of its ack.
         has_dropped = self.state is State.LEFT and self.unanswered_joins > 0
         is_incomplete = has_asked_for_messages and not ack.get("complete")
-        if has_dropped or is_incomplete or self._falls_short(ack):
-            inbox.add_gap(self.name)
+        was_out = self.is_removed or self.owes_gap
+        if has_dropped or is_incomplete or was_out or self._falls_short(ack):
+            self._add_gap(inbox)
         self.has_lost_rewind = False
         self.drop_through = ack.get("rewoundAfter", 0)
         self.state = State.LIVE
@@ -261,6 +281,12 @@ class Group:
             # The rewind brings back neither a gap nor a message that history does not keep.
             inbox.add_gap(self.name)
         return True
+
+    def _add_gap(self, inbox: Inbox) -> None:
+        """Adds the gap with which the session is back in the group."""
+        inbox.add_gap(self.name)
+        self.is_removed = False
+        self.owes_gap = False
 
     def _forget_place(self) -> None:
         self.place = None

@@ -36,11 +36,19 @@ class Groups:
         self._changed: set[str] = set()
         self._left = set(store.load("left"))
         """The groups that were left after a message, which a rewind could repeat."""
+        self._owed_gaps = set(store.load("owed_gap"))
+        """All that is kept of a `Group` with `owes_gap` after its session."""
         self._position: str = store.load("groups").get("position", "")
         """The position in the session's `connected`. A restore ends all sessions, so
         each message has this epoch.
         """
         self._members: set[str] = set()
+        self._possible_members: set[str] = set()
+        """The groups that the session may be in although `_members` lacks them. A join
+        may be under way, or a `removed` may be older than the `renewed` before it.
+        """
+        self._awaiting_removal: set[str] = set()
+        """The groups that `renewed` lacked, whose last messages and `removed` follow."""
         self._named: set[str] = set()
         """The groups that the token or the `connect` handler names."""
         self._metadata: dict[str, dict[str, str]] = {}
@@ -74,17 +82,20 @@ class Groups:
             self._metadata[name] = metadata
         group.wish = Wish.JOIN
         self._errors.pop(name, None)
-        if before != (group.wish, group.rewind, self._metadata.get(name)):
+        is_new_wish = before != (group.wish, group.rewind, self._metadata.get(name))
+        if is_new_wish or group.is_removed:
             self._ask_anew(name)
             if group.rewind:
                 group.interrupt()
 
     def leave(self, name: str) -> None:
-        if self._edit(name).has_had_history and len(self._left) < LEFT_MAX:
+        group = self._edit(name)
+        if group.has_had_history and len(self._left) < LEFT_MAX:
             self._left.add(name)
             self._store.save("left", name, True)
-        self._groups[name] = Group(name, Wish.LEAVE, State.LEFT)
-        self._changed.add(name)
+        has_missed = group.owes_gap or group.state is State.INTERRUPTED
+        owes_gap = has_missed or self._inbox.has_unread(name)
+        self._groups[name] = Group(name, Wish.LEAVE, State.LEFT, owes_gap=owes_gap)
         self._metadata.pop(name, None)
         self._inbox.clear(name)
         self._ask_anew(name)
@@ -99,7 +110,7 @@ class Groups:
             return True
         if name in self._due or group.rewind:
             return False
-        return group.state is State.LIVE or group.is_added_by_server
+        return group.state is State.LIVE or group.is_added_by_server or group.is_removed
 
     def raise_if_refused(self, name: str) -> None:
         if name in self._errors:
@@ -124,26 +135,56 @@ class Groups:
                 # The application may have read those messages before it left.
                 group.place = group.place or position
                 self._inbox.add_gap(name)
+        for name, group in self._groups.items():
+            if group.is_added_by_server and name not in frame["groups"]:
+                group.on_removed(self._inbox)
+            # A removal lasts only as long as its session.
+            if group.is_removed and group.wish is Wish.JOIN:
+                self._due.add(name)
         self.on_attached(frame["groups"], frame["groups"], [])
 
     def on_attached(
-        self, members: list[str], named: list[str], interrupted: list[str]
+        self,
+        members: list[str],
+        named: list[str],
+        interrupted: list[str],
+        has_token_taken_groups: bool = False,
     ) -> None:
         """The session is in `members`, and was out of `interrupted` for a while."""
         self._members = set(members)
+        self._possible_members = set(members)
+        self._awaiting_removal.clear()
         self._named = set(named)
         self._rejected.clear()
         for name in self._members | self._groups.keys():
             group = self._edit(name)
             is_member = name in self._members
-            if group.state is State.LIVE and not is_member:
+            is_missing = not is_member and group.state in (State.LIVE, State.REWINDING)
+            if is_missing and (name in self._named or not has_token_taken_groups):
+                self._awaiting_removal.add(name)
+                continue
+            if is_missing:
                 group.is_added_by_server = False
+            if is_member and group.wish is Wish.NOTHING:
+                group.is_added_by_server = name not in self._named
             if name in interrupted or not is_member:
                 group.interrupt()
             if group.needs_request(is_member and name in self._named):
                 self._due.add(name)
             if is_member and not self._awaits_ack(group):
                 group.enter(self._inbox)
+
+    def on_removed(self, names: list[str]) -> None:
+        for name in names:
+            self._members.discard(name)
+            self._awaiting_removal.discard(name)
+            self._edit(name).on_removed(self._inbox)
+
+    def on_quiet_socket(self) -> None:
+        """A `removed` that is still awaited will not come. An older gateway sends none,
+        and an older client may have ignored it before this one opened its store.
+        """
+        self.on_removed(list(self._awaiting_removal))
 
     def on_socket_end(self, is_for_bad_frame: bool) -> None:
         if is_for_bad_frame:
@@ -173,8 +214,7 @@ class Groups:
             group.on_session_lost()
             has_request = group.wish in (Wish.JOIN, Wish.LEAVE)
             if group.state is State.LEFT and not has_request:
-                del self._groups[name]
-                self._due.discard(name)
+                self._forget(group)
 
     # Requests
 
@@ -193,8 +233,12 @@ class Groups:
         for name in sorted(self._unsent()):
             if len(self.in_flight) >= self._joins_max:
                 break
-            ack_id = self._next_ack_id()
             group = self._edit(name)
+            may_be_member = name in self._members or name in self._possible_members
+            if group.wish is Wish.LEAVE and not may_be_member:
+                self._on_left(group, None, "")
+                continue
+            ack_id = self._next_ack_id()
             frame = to_json({**self._request(group), "ackId": ack_id})
             if len(frame) > frame_bytes_max:
                 reason = "The request is above message_bytes_max."
@@ -202,6 +246,7 @@ class Groups:
                 continue
             if group.wish is not Wish.LEAVE:
                 group.unanswered_joins += 1
+                self._possible_members.add(name)
             self.in_flight[ack_id] = name
             frames.append(frame)
         return frames
@@ -213,6 +258,8 @@ class Groups:
         name = self.in_flight.pop(ack["ackId"])
         group = self._edit(name)
         group.unanswered_joins = max(group.unanswered_joins - 1, 0)
+        if not group.unanswered_joins and error not in TEMPORARY_ERRORS:
+            self._possible_members.discard(name)
         if error in TEMPORARY_ERRORS:
             self.postponed.add(name)
         elif group.wish is Wish.LEAVE:
@@ -240,7 +287,8 @@ class Groups:
         return frame
 
     def _rewind_for(self, group: Group) -> str | None:
-        is_named = group.name in self._named
+        # The join of a named group needs no role, so it would undo a removal.
+        is_named = group.name in self._named and not group.is_removed
         if group.rewind and _is_position(group.rewind):
             # The gateway refuses a position that is too old, except in a continuation.
             return f"{group.rewind}~{group.rewind}"
@@ -255,6 +303,7 @@ class Groups:
     def _on_joined(self, group: Group, ack: Frame, sequence_id: int) -> None:
         self._finish(group.name)
         self._members.add(group.name)
+        self._awaiting_removal.discard(group.name)
         if ack.get("rewound") and self._rewind_could_repeat(group):
             # The group then gets a gap, and a place that drops the rewound messages.
             ack = ack | {"rewound": 0, "complete": False}
@@ -298,7 +347,11 @@ class Groups:
 
     def _depends_on_server(self, group: Group) -> bool:
         """True if a forbidden join is no error, because the server adds the client."""
-        if group.name in self._named or group.name in self._metadata:
+        if group.name in self._metadata:
+            return False
+        if group.is_removed:
+            return True
+        if group.name in self._named:
             return False
         return group.name in self._members or group.is_added_by_server
 
@@ -343,8 +396,18 @@ class Groups:
         """Returns the group, which it creates if needed, and marks it to be saved."""
         self._changed.add(name)
         if name not in self._groups:
-            self._groups[name] = Group(name)
+            self._groups[name] = Group(name, owes_gap=name in self._owed_gaps)
+        if name in self._owed_gaps:
+            self._owed_gaps.remove(name)
+            self._store.save("owed_gap", name, None)
         return self._groups[name]
+
+    def _forget(self, group: Group) -> None:
+        del self._groups[group.name]
+        self._due.discard(group.name)
+        if group.owes_gap:
+            self._owed_gaps.add(group.name)
+            self._store.save("owed_gap", group.name, True)
 
 
 def _is_position(rewind: str) -> bool:

@@ -18,6 +18,8 @@ READ_AHEAD_MAX = 100
 READ_AHEAD_BYTES = 64 * 1024
 # The name for messages that were not sent to a group. No group can have it.
 DIRECT = ""
+# The key of a gap begins with this if the session is out of the group from there on.
+REMOVAL = "removal."
 
 
 class Entry(NamedTuple):
@@ -26,6 +28,10 @@ class Entry(NamedTuple):
     key: str
     frame: bytes | None
     """None for a gap."""
+
+    @property
+    def is_removal(self) -> bool:
+        return self.frame is None and self.key.startswith(REMOVAL)
 
 
 class Inbox:
@@ -42,6 +48,12 @@ class Inbox:
 
     def add_gap(self, name: str) -> None:
         self._arrivals[name].append((uuid.uuid4().hex, None))
+
+    def add_removal(self, name: str) -> None:
+        self._arrivals[name].append((REMOVAL + uuid.uuid4().hex, None))
+
+    def has_unread(self, name: str) -> bool:
+        return name in self._arrivals or self.first(name) is not None
 
     def first(self, name: str) -> Entry | None:
         entries = self._read_ahead[name]

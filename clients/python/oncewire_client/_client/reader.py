@@ -152,6 +152,13 @@ class AsyncReader:
         messages may be missing, for example after an outage that lasted longer than the
         group's history reaches back.
         """
+        self.is_removed: bool = False
+        """Whether the latest gap says that the client is out of the group.
+
+        Read it in `on_gap`. It is `True` if your server has removed the client, or had
+        added only a session that is now lost. The reader stays open. When the client
+        is in the group again, the reader reports another gap, with `False`.
+        """
         self._caller = caller
         self._session = caller.engine.session
         self._readers = readers
@@ -213,8 +220,9 @@ class AsyncReader:
         """Leaves the group, and closes the reader.
 
         The client deletes the group's position and unread messages from its store. If
-        the token lacks the role to leave, the client logs a warning, stays a member,
-        and drops the group's messages.
+        there were unread messages, the group's next reader begins with a gap. If the
+        token lacks the role to leave, the client logs a warning, stays a member, and
+        drops the group's messages.
 
         Raises `RuntimeError` for the reader from `Client.messages`, which has no group.
 
@@ -225,7 +233,14 @@ class AsyncReader:
         if self._name == DIRECT:
             raise RuntimeError("messages() has no group to leave")
         self._claim()
-        await self._caller.call(lambda: self._session.groups.leave(self._name))
+
+        def leave() -> None:
+            # The application has had this message, so it does not count as unread.
+            if entry := self._in_hand or self._processed:
+                self._session.inbox.remove(entry)
+            self._session.groups.leave(self._name)
+
+        await self._caller.call(leave)
         self.close()
 
     def close(self) -> None:
@@ -272,7 +287,7 @@ class AsyncReader:
                 # A damaged message is a gap too.
                 fields = parse_message(entry.frame)
                 if fields is None:
-                    await self._report_gap()
+                    await self._report_gap(entry)
                 self._in_hand = entry
                 if fields is not None:
                     return AsyncReceivedMessage(self._caller, entry, fields)
@@ -326,8 +341,9 @@ class AsyncReader:
                 if time.monotonic() > deadline:
                     raise TimeoutError from error
 
-    async def _report_gap(self) -> None:
-        self._session.warn_of_gap(self._name)
+    async def _report_gap(self, gap: Entry) -> None:
+        self._session.warn_of_gap(gap)
+        self.is_removed = gap.is_removal
         self.gaps += 1
         if self._on_gap and inspect.isawaitable(result := self._on_gap()):
             await result
@@ -389,6 +405,16 @@ class Reader:
         group's history reaches back.
         """
         return self._async.gaps
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the latest gap says that the client is out of the group.
+
+        Read it in `on_gap`. It is `True` if your server has removed the client, or had
+        added only a session that is now lost. The reader stays open. When the client
+        is in the group again, the reader reports another gap, with `False`.
+        """
+        return self._async.is_removed
 
     def get(self, timeout: float | None = None) -> ReceivedMessage:
         """Marks the previous message as processed, and waits for the next message.

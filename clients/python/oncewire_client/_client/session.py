@@ -12,7 +12,7 @@ from .._errors import AccessDenied
 from .._message import to_json
 from .groups import Groups
 from .helpers import log_later
-from .inbox import DIRECT, Inbox
+from .inbox import DIRECT, Entry, Inbox
 from .outbox import Outbox
 from .store import Store
 from .wire import ClientUrl, Frame
@@ -24,8 +24,12 @@ RESTART_ID_GAP = 2**24
 GAP_BURST_SECONDS = 5
 
 SESSION_LOST = (
-    "The session %s is lost, with any messages to its user or connection, and the groups"
-    " that the server has added. To recover those, pass on_gap to messages()"
+    "The session %s is lost, with any messages to its user or connection. To recover"
+    " those, pass on_gap to messages()"
+)
+REMOVED = (
+    "The client is out of %s, and perhaps of other groups. Your server has removed it, or"
+    " had added only a session that is now lost"
 )
 GAP = (
     "Messages to %s may be missing, and perhaps to other groups. Reload your data in"
@@ -57,6 +61,8 @@ class State:
     """The `removals` of the last `renewed`. With it, the gateway can tell which groups a
     token has taken away for a while, if the answer to that token was lost.
     """
+    removed_revision: int = 0
+    """The `revision` of the last `removed`, a frame that each resume may bring again."""
 
 
 class Session:
@@ -124,6 +130,12 @@ class Session:
                 self._on_connected(frame)
             case "system", "renewed":
                 self._on_renewed(frame)
+            case "system", "removed" if frame["revision"] > self.state.removed_revision:
+                self.state.removed_revision = frame["revision"]
+                self.groups.on_removed(frame["groups"])
+            case "pong", _:
+                # The link pings only a socket that has been quiet for a while.
+                self.groups.on_quiet_socket()
 
     def on_socket_end(self, is_for_bad_frame: bool) -> None:
         self.is_attached = False
@@ -151,11 +163,12 @@ class Session:
             log_later(logging.WARNING, SESSION_LOST, self._unreported_loss)
             self._unreported_loss = None
 
-    def warn_of_gap(self, name: str) -> None:
+    def warn_of_gap(self, gap: Entry) -> None:
         now = time.monotonic()
         if now - self._warned_of_gap_at >= GAP_BURST_SECONDS:
             self._warned_of_gap_at = now
-            log_later(logging.WARNING, GAP, name or "this client")
+            text = REMOVED if gap.is_removal else GAP
+            log_later(logging.WARNING, text, gap.name or "this client")
 
     def note_progress(self) -> None:
         self.progressed_at = time.monotonic()
@@ -207,11 +220,15 @@ class Session:
         self.groups.on_connected(frame)
 
     def _on_renewed(self, frame: Frame) -> None:
-        self.state.removals = frame.get("removals", 0)
+        removals = frame.get("removals", 0)
+        has_token_taken_groups = removals != self.state.removals
+        self.state.removals = removals
         self.is_attached = True
         self.outbox.on_resumed()
         interrupted = frame.get("interrupted", [])
-        self.groups.on_attached(frame["groups"], frame["named"], interrupted)
+        self.groups.on_attached(
+            frame["groups"], frame["named"], interrupted, has_token_taken_groups
+        )
 
     def _on_ack(self, ack: Frame) -> None:
         error = ack.get("error", {}).get("name")
