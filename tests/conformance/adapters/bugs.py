@@ -1,7 +1,7 @@
 """Deliberate bugs, which python.test.js and reference/bugs.test.js must catch. Each function puts one into the client."""
 
 from oncewire_client._client import link
-from oncewire_client._client.inbox import Inbox
+from oncewire_client._client.inbox import DIRECT, Inbox
 from oncewire_client._client.outbox import Outbox
 
 
@@ -42,6 +42,17 @@ def forget_the_ack_ids():
 def end_the_session_at_a_stop():
     """A client with a store closes its socket with 1000."""
     link.CLOSE_TO_RESUME = link.CLOSE_NORMAL
+
+
+def omit_the_direct_gap():
+    """The reader of direct messages is not told that the stored session has ended."""
+    add_gap = Inbox.add_gap
+
+    def add_only_for_groups(self, name, *arguments):
+        if name != DIRECT:
+            add_gap(self, name, *arguments)
+
+    Inbox.add_gap = add_only_for_groups
 
 
 def keep_the_tombstone():

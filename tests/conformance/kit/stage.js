@@ -170,9 +170,11 @@ export class Stage extends Trial {
     await this.hub.request("POST", `${path}/:send`, { body: text });
   }
 
+  /** This has no effect while the user has no session. */
   async addToGroup(group) {
     this.note(`the server adds the user to ${group}`);
-    await this.hub.request("PUT", `users/${this.token.user}/groups/${group}`);
+    const path = `users/${this.token.user}/groups/${group}`;
+    await this.hub.request("PUT", path, { allowedStatus: 404 });
   }
 
   async removeFromGroup(group) {

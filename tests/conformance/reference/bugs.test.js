@@ -19,6 +19,7 @@ const PYTHON_BUGS = {
     "end_the_session_at_a_stop",
   ],
   2.12: ["keep_the_tombstone"],
+  2.13: ["omit_the_direct_gap"],
 };
 
 for (const level of LEVELS) {

@@ -20,8 +20,11 @@ export class Hub {
     return `${aud.replace(/^http/, "ws")}?access_token=${sign(claims, life)}`;
   }
 
-  /** Executes a request once, also if the gateway crashes, and returns the response's JSON. `body` is JSON or a text. */
-  async request(method, path, { query = {}, body } = {}) {
+  /**
+   * Executes a request once, also if the gateway crashes, and returns the response's JSON. `body` is JSON or a text.
+   * `allowedStatus` is an error status that does no harm.
+   */
+  async request(method, path, { query = {}, body, allowedStatus } = {}) {
     const url = new URL(`${this.endpoint}/api/hubs/chat/${path}`);
     url.search = new URLSearchParams({ "api-version": "2024-12-01", ...query });
     const isText = typeof body === "string";
@@ -38,7 +41,8 @@ export class Hub {
     const { status, text } = await until(`${method} ${path}`, () =>
       attempt(url, options),
     );
-    assert.ok(status < 300, `${method} ${path}: ${status} ${text}`);
+    const isAllowed = status < 300 || status === allowedStatus;
+    assert.ok(isAllowed, `${method} ${path}: ${status} ${text}`);
     return text ? JSON.parse(text) : undefined;
   }
 
