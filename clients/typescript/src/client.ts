@@ -109,7 +109,7 @@ import { type JobHandler, work, type WorkOptions } from "./workers/work.js";
  * const client = new OncewireClient({
  *   getUrl: () => fetch("/api/url", { method: "POST" }),
  * });
- * client.on("gap", ({ group }) => console.log(`reload ${group}`));
+ * client.on("gap", ({ group }) => console.log(`reload ${group ?? "inbox"}`));
  * await client.start();
  * for await (const message of client.group("lobby")) {
  *   console.log(message.data.text);
@@ -307,7 +307,7 @@ export class OncewireClient {
       this.#reporter.setStatus("connecting");
       this.#renewal.start();
       if (isPage()) this.#allowUnread();
-      globalThis.addEventListener?.("pagehide", this.#onPageHide);
+      globalThis.addEventListener?.("pagehide", this.#onPageHide, true);
       const { state, pending, streams } = await restoring;
       if (!this.#stopped) this.#connection.start();
       const resumed = await this.#started.promise;
@@ -394,6 +394,7 @@ export class OncewireClient {
       );
     }
     this.#allowUnread();
+    if (this.#groups.hasHandles(name)) this.#reporter.onGroupOpenedAgain(name);
     return openGroup(this.#groups, name, options, (frame, gaps) =>
       this.#router.toGroupMessage(frame, gaps),
     );
@@ -534,9 +535,11 @@ export class OncewireClient {
    * messages. With `acknowledge: "processed"`, the client does not set unread
    * messages aside like this, so you must read them.
    *
-   * To learn of messages that the client has missed, listen for the events
-   * {@link ClientEvents.gap | gap} and
-   * {@link ClientEvents.sessionLost | sessionLost}.
+   * With a `fileStore`, a message that your loop was handling at a crash comes
+   * again. See {@link ClientOptions.acknowledge | acknowledge}.
+   *
+   * To learn of messages that the client has missed, listen for the event
+   * {@link ClientEvents.gap | gap}.
    *
    * @example
    * ```ts
@@ -546,7 +549,6 @@ export class OncewireClient {
    * ```
    */
   messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
-    this.#reporter.onMessagesCalled();
     // The store, which may have gaps of the previous client, is read by then.
     this.#started.promise.then(
       () => this.#groups.gaps.onMessagesCalled(),
@@ -808,8 +810,13 @@ export class OncewireClient {
   }
 
   async *#messages(signal: AbortSignal): AsyncGenerator<Message, void> {
-    for await (const message of this.#inbox.read(signal)) {
-      if (this.#settings.acknowledge === "received") void message.processed();
+    const { acknowledge, acknowledgesLate } = this.#settings;
+    const messages = acknowledgesLate
+      ? this.#inbox.readAndAcknowledge(signal)
+      : this.#inbox.read(signal);
+    const acknowledgesNow = acknowledge === "received" && !acknowledgesLate;
+    for await (const message of messages) {
+      if (acknowledgesNow) void message.processed();
       yield message;
     }
     if (this.#denial && !signal.aborted) throw this.#denial;
@@ -817,7 +824,7 @@ export class OncewireClient {
 
   /**
    * Whether a new session continues the groups of the lost one. If `start` finds
-   * it lost, only a consumer does. Others join as at the first start.
+   * it lost, only a consumer does. Others report gaps, and join as at the first start.
    */
   get #continuesGroups(): boolean {
     return this.#hasStarted || this.#settings.acknowledge === "processed";
@@ -911,6 +918,7 @@ export class OncewireClient {
     this.#onSessionLost("the watermark is from another store");
     this.#session.forget();
     this.#groups.clear();
+    this.#groups.gaps.onDirectLost();
   }
 
   /** Rejects as `start` does if the URL is invalid. */
@@ -949,7 +957,7 @@ export class OncewireClient {
     this.#stopped = stopped.promise;
     this.#started.reject(error);
     this.#urls.stop(error);
-    globalThis.removeEventListener?.("pagehide", this.#onPageHide);
+    globalThis.removeEventListener?.("pagehide", this.#onPageHide, true);
     const stop = async () => {
       // While the store is being read, its content is not known. Without jobs,
       // all happens at once, since a page may be unloading.
@@ -965,7 +973,7 @@ export class OncewireClient {
         );
       }
       const disconnected = this.#disconnect(keep);
-      this.#inbox.close();
+      this.#inbox.close(keep);
       this.#subscriptions.close(error);
       this.#requests.close(error, keep);
       this.#streams.closeAll(error, keep);
@@ -996,10 +1004,15 @@ export class OncewireClient {
 
   /**
    * Nobody can resume a session whose store ends with the page, and it would
-   * stay in its groups until it expires.
+   * stay in its groups until it expires. The application's listeners may still
+   * publish, so the client hangs up in a last listener of the page's last event.
    */
   readonly #onPageHide = (): void => {
-    if (this.#settings.store.isVolatile) this.#connection.hangUp();
+    if (!this.#settings.store.isVolatile) return;
+    const isShown = globalThis.document?.visibilityState === "visible";
+    const lastEvent = isShown ? "visibilitychange" : "pagehide";
+    const hangUp = () => this.#connection.hangUp();
+    globalThis.addEventListener(lastEvent, hangUp, { once: true });
   };
 
   #onFrame(frame: Downstream, bytes: number): void {
@@ -1014,6 +1027,12 @@ export class OncewireClient {
     if (frame.type !== "system") return;
     if (frame.event === "connected") this.#onConnected(frame);
     if (frame.event === "renewed") this.#renewal.onRenewed(frame);
+    if (
+      frame.event === "removed" &&
+      this.#groups.isNewRemoval(frame.revision)
+    ) {
+      for (const group of frame.groups) this.#renewal.setMember(group, false);
+    }
   }
 
   #onConnected(frame: ConnectedFrame): void {
@@ -1033,7 +1052,7 @@ export class OncewireClient {
     this.#inbox.onSession();
     // A watermark must name a session that the store knows.
     this.#router.holdUntil(this.#journal.flush());
-    if (!this.#continuesGroups) this.#groups.clear();
+    if (!this.#continuesGroups) this.#groups.startOver();
     this.#groups.onNewSession(frame);
     this.#greeting = { position, rewound, complete };
     this.#renewal.onSession(url);
@@ -1154,7 +1173,7 @@ export class OncewireClient {
     this.#watchers.onSessionLost();
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
-    this.#reporter.onSessionLost({
+    this.#events.emit("sessionLost", {
       connectionId,
       reason,
       unknown,
@@ -1208,8 +1227,8 @@ export class OncewireClient {
       onRenewed: (url, frame) => {
         const { groups = [], removals } = frame;
         this.#session.claim(url);
-        this.#session.noteRemovals(removals);
-        this.#groups.onRenewed(frame);
+        const hasLostRights = this.#session.noteRemovals(removals);
+        this.#groups.onRenewed(frame, hasLostRights);
         this.#events.emit("renewed", { groups });
         this.#groups.reportGaps();
       },

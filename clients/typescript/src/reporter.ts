@@ -5,7 +5,7 @@
 import type { Events } from "./events.js";
 import type { Gap } from "./groups/gaps.js";
 import { type SocketEnd, WOKEN } from "./link/connection.js";
-import type { ClientEvents, SessionLost, Status } from "./options.js";
+import type { ClientEvents, Status } from "./options.js";
 import { NO_ROUTE } from "./wire/responses.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./wire/socket.js";
 
@@ -18,9 +18,10 @@ export class Reporter {
   #swapTimer: ReturnType<typeof setTimeout> | undefined;
   /** Why the last socket or attempt ended, if any has. */
   #lastReason: string | undefined;
-  #isMessagesCalled = false;
-  /** The warning of a lost session, until `messages()` is called. */
-  #lossWarning: string | undefined;
+  #hasConnected = false;
+  /** True while the listeners of any `connected` but the first are running. */
+  #isReconnecting = false;
+  #hasWarnedOfReopening = false;
 
   constructor(events: Events) {
     this.#events = events;
@@ -41,7 +42,11 @@ export class Reporter {
   onConnected(event: ClientEvents["connected"]): void {
     const isSwap = this.#swapTimer !== undefined && event.resumed;
     this.setStatus("connected");
-    if (!isSwap) this.#events.emit("connected", event);
+    if (isSwap) return;
+    this.#isReconnecting = this.#hasConnected;
+    this.#events.emit("connected", event);
+    this.#isReconnecting = false;
+    this.#hasConnected = true;
   }
 
   onEnd(end: SocketEnd): void {
@@ -58,15 +63,13 @@ export class Reporter {
     return this.#events.emitAndWait("gap", gap);
   }
 
-  onSessionLost(event: SessionLost): void {
-    this.#lossWarning = `the session is lost (${event.reason}), and with it any sends to its user or connection, and the groups that your server has added. Reload that data in client.on("sessionLost", ...)`;
-    this.#warnOfLoss();
-    this.#events.emit("sessionLost", event);
-  }
-
-  onMessagesCalled(): void {
-    this.#isMessagesCalled = true;
-    this.#warnOfLoss();
+  /** Warns if a listener of `connected` opens a group that is open already. */
+  onGroupOpenedAgain(group: string): void {
+    if (!this.#isReconnecting || this.#hasWarnedOfReopening) return;
+    this.#hasWarnedOfReopening = true;
+    console.warn(
+      `oncewire-client: a listener of "connected" has opened the group ${JSON.stringify(group)} again, so you get its messages twice. Handles survive reconnects: call client.group() once, outside the listener`,
+    );
   }
 
   /** With a wrong address, the client would otherwise wait in silence. */
@@ -83,13 +86,6 @@ export class Reporter {
     console.warn(`oncewire-client: can't connect, and keeps trying: ${cause}`);
   }
 
-  /** Only `messages()` reads what is lost with a session and gives no gap. */
-  #warnOfLoss(): void {
-    if (!this.#isMessagesCalled || !this.#lossWarning) return;
-    this.#events.warnIfUnheard("sessionLost", this.#lossWarning);
-    this.#lossWarning = undefined;
-  }
-
   #report({ code, reason }: SocketEnd): void {
     if (this.#status === "connected") this.setStatus("reconnecting");
     this.#events.emit("disconnected", { code, reason });
@@ -101,5 +97,6 @@ function warningOf({ group, error }: Gap): string {
   if (error) {
     return `the client is out of the group ${name} (${error.message}). Handle that in client.on("gap", ...)`;
   }
-  return `messages of ${name}, and perhaps of other groups, may be missing. Reload your data in client.on("gap", ...). A history rule makes gaps rare`;
+  const what = group ? `messages of ${name}` : "direct messages";
+  return `${what}, and perhaps others, may be missing. Reload your data in client.on("gap", ...). A history rule makes a group's gaps rare`;
 }

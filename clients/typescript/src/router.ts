@@ -2,16 +2,22 @@
  * Passes the gateway's messages and responses to the parts of the client that
  * they concern.
  */
-import { ignore } from "./base/async.js";
+import { ignore, sleep } from "./base/async.js";
 import { LONG_AGO, type Moment } from "./base/clock.js";
-import type { Groups } from "./groups/groups.js";
+import type { Groups, Removal } from "./groups/groups.js";
 import type { GroupMessage, Inbox } from "./groups/inbox.js";
 import { formatPosition } from "./groups/place.js";
 import type { Request } from "./requests/request.js";
 import type { Requests } from "./requests/requests.js";
 import type { Streams } from "./streams/streams.js";
 import { toEnvelope } from "./translator.js";
-import type { Downstream, MessageFrame, Response } from "./wire/frames.js";
+import type {
+  Downstream,
+  MessageFrame,
+  RemovedFrame,
+  Response,
+  Upstream,
+} from "./wire/frames.js";
 import type { Subscriptions } from "./workers/subscriptions.js";
 
 /** The requests that succeed only once their records have been read back. */
@@ -44,7 +50,7 @@ export class Router {
    * The messages from the first one that waits for a join's ack. They are
    * unacknowledged, so the gateway's outbox limits them.
    */
-  #waiting: Arrival[] = [];
+  #waiting: (Arrival | Removal)[] = [];
   /** The number of promises for which all messages wait. */
   #holds = 0;
   /**
@@ -80,6 +86,8 @@ export class Router {
       case "system":
         if (frame.event === "unsubscribed") {
           subscriptions.onUnsubscribed(frame.subscription, frame.error);
+        } else if (frame.event === "removed") {
+          this.#onRemoved(frame);
         }
     }
   }
@@ -94,15 +102,16 @@ export class Router {
       }
       if (request.input) inbox.onCommitted(request.input.watermark);
     }
-    if (frame.type === "leaveGroup" && !response.error) {
-      const lastWaiting = this.#waiting.at(-1)?.frame;
-      groups.onLeft(
-        frame.group,
-        request,
-        lastWaiting?.sequenceId ?? inbox.receivedId,
-      );
+    const isChange = frame.type === "joinGroup" || frame.type === "leaveGroup";
+    let lastWaitingId: number | undefined;
+    for (const item of isChange ? this.#waiting : []) {
+      if ("frame" in item) lastWaitingId = item.frame.sequenceId;
+      else if (!response.error) noteOvertaking(item, frame);
     }
-    groups.onOutcome(request, response, this.#waiting.length > 0);
+    if (frame.type === "leaveGroup" && !response.error) {
+      groups.onLeft(frame.group, request, lastWaitingId ?? inbox.receivedId);
+    }
+    groups.onOutcome(request, response, lastWaitingId !== undefined);
     streams.onOutcome(request, response);
   }
 
@@ -135,10 +144,20 @@ export class Router {
   #routeWaiting(): void {
     const { groups, inbox } = this.#parts;
     while (this.#waiting[0] && this.#holds === 0) {
-      if (groups.awaitsAck(this.#waiting[0].frame)) return;
-      const arrival = this.#waiting.shift()!;
-      if (!inbox.isRedelivery(arrival.frame)) this.#onMessage(arrival);
+      const item = this.#waiting[0];
+      if ("frame" in item && groups.awaitsAck(item.frame)) return;
+      this.#waiting.shift();
+      if (!("frame" in item)) groups.onRemoved(item);
+      else if (!inbox.isRedelivery(item.frame)) this.#onMessage(item);
     }
+  }
+
+  #onRemoved({ revision, groups }: RemovedFrame): void {
+    if (!this.#parts.groups.isNewRemoval(revision)) return;
+    const rejoined = new Set<string>();
+    this.#waiting.push({ revision, groups: new Set(groups), rejoined });
+    // A loop that keeps up takes the earlier messages before it hears of the gap.
+    this.holdUntil(sleep(0));
   }
 
   #onMessage({ frame, bytes, loggedAfter }: Arrival): void {
@@ -165,4 +184,10 @@ export class Router {
     const call = (isMismatch ? calls.find(differs) : undefined) ?? calls[0];
     if (call) requests.finish(call, response);
   }
+}
+
+/** The ack of a join or a leave is handled at once, although the removal is older. */
+function noteOvertaking(removal: Removal, frame: Upstream): void {
+  if (frame.type === "joinGroup") removal.rejoined.add(frame.group);
+  if (frame.type === "leaveGroup") removal.groups.delete(frame.group);
 }

@@ -9,6 +9,8 @@ export type Settings = ClientOptions &
   Required<Omit<ClientOptions, "watermark">> & {
     /** False for the default store, which no other client can open. */
     isStoreGiven: boolean;
+    /** True if `messages()` acknowledges a message only when its loop moves on. */
+    acknowledgesLate: boolean;
   };
 
 /** Throws a `TypeError` if an option is invalid. */
@@ -61,6 +63,7 @@ export function settingsOf(options: ClientOptions): Settings {
     ...options,
     store,
     isStoreGiven: options.store !== undefined,
+    acknowledgesLate: !options.acknowledge && store.isOnDisk === true,
     acknowledge,
     maxOutstanding,
     protocol,

@@ -16,13 +16,19 @@ const KEY_PREFIX = "gap/";
  */
 const GROUPS_MAX = 10_000;
 
+/** Stands for the direct messages. No group has this name. */
+const DIRECT = "";
+
 /**
- * A notice that messages of a group may be missing. See the event
+ * A notice that messages may be missing. See the event
  * {@link ClientEvents.gap | gap}.
  */
 export interface Gap {
-  /** The name of the group. */
-  group: string;
+  /**
+   * The name of the group. It is absent if the gap concerns direct messages,
+   * which your server sends to the user, to the connection or to all clients.
+   */
+  group?: string;
   /** If this is set, the client is no longer in the group, for this reason. */
   error?: Error;
 }
@@ -45,9 +51,10 @@ interface Untold {
   gap?: DueGap;
   /**
    * Set if the client must report a gap when `messages()` reads this group again.
-   * `leave()` clears the value `true`, but not "despiteLeave".
+   * `leave()` clears any value but "despiteLeave". With "refused", the session
+   * has lost its right to the group.
    */
-  isLost?: true | "despiteLeave";
+  isLost?: true | "refused" | "despiteLeave";
 }
 
 /** Resolves when the listeners' promises have. See `DueGap.isShown`. */
@@ -85,7 +92,7 @@ export class Gaps {
       this.#set(group, { ...untold, gap: stored });
     }
     if (waits && !gap.isOfHandles) return;
-    const event: Gap = { group };
+    const event: Gap = group === DIRECT ? {} : { group };
     if (refusal) event.error = failureOf(refusal);
     this.#emit(event, gap.isShown).then(() => {
       const { gap: latest, isLost } = this.#untold.get(group) ?? {};
@@ -104,8 +111,21 @@ export class Gaps {
   }
 
   /** `messages()` no longer reads a group, although the application wants it. */
-  onLost(group: string): void {
-    this.#set(group, { ...this.#untold.get(group), isLost: true });
+  onLost(group: string, isLost: true | "refused" = true): void {
+    this.#set(group, { ...this.#untold.get(group), isLost });
+  }
+
+  isRefused(group: string): boolean {
+    return this.#untold.get(group)?.isLost === "refused";
+  }
+
+  /** Direct messages may have ended with a session. `reportDirect` tells that. */
+  onDirectLost(): void {
+    this.onLost(DIRECT);
+  }
+
+  reportDirect(): void {
+    if (this.takeLoss(DIRECT)) this.tell(DIRECT, { isOfMessages: true });
   }
 
   /** `messages()` has left a group, and its next reader may miss messages. */
@@ -118,7 +138,8 @@ export class Gaps {
    * `onLeftTooEarly` has marked the group.
    */
   onLeaveCalled(group: string): void {
-    if (this.#untold.get(group)?.isLost === true) this.takeLoss(group);
+    if (this.#untold.get(group)?.isLost !== "despiteLeave")
+      this.takeLoss(group);
   }
 
   /** Returns true if `messages()` had lost the group, and forgets that. */

@@ -31,6 +31,27 @@ import { type Listener, Reader } from "./reader.js";
 
 const START_KEY = "start";
 const OVERTAKEN_KEY = "overtaken";
+const REMOVAL_KEY = "removal";
+
+/**
+ * How long a `removed` frame may take after the `renewed` that lacks its group. An
+ * older gateway sends none.
+ */
+const REMOVAL_WAIT_MS = 5_000;
+
+/** A `removed` frame's revision, and the sequence id of the message before it. */
+interface LastRemoval {
+  revision: number;
+  after: number;
+}
+
+/** A `removed` frame, which waits for the messages before it. */
+export interface Removal {
+  readonly revision: number;
+  readonly groups: Set<string>;
+  /** The groups that a join has brought back since. */
+  readonly rejoined: Set<string>;
+}
 
 /** Controls a reader that `Groups.open` has added. */
 export interface Handle {
@@ -63,6 +84,9 @@ export class Groups {
   /** See `onTokenRefused`. A group stays until the ack of a later join or leave. */
   readonly #overtaken = new Set<string>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
+  /** The revision of the session's last `removed` frame. */
+  #removedAt = 0;
+  #removalTimer: ReturnType<typeof setTimeout> | undefined;
   /**
    * What handles do once the store has been read, which tells whether the
    * session is a member. Absent from then on.
@@ -118,6 +142,11 @@ export class Groups {
       this.#membership(join.frame.group).readers.joins.set(join, undefined);
     }
     this.#start = stored.get(START_KEY);
+    // If the messages before the frame come again, the frame must follow them again.
+    const removal = stored.get<LastRemoval>(REMOVAL_KEY);
+    if (removal && removal.after <= this.#context.inbox.storedId) {
+      this.#removedAt = removal.revision;
+    }
     for (const name of stored.get<string[]>(OVERTAKEN_KEY) ?? []) {
       this.#overtaken.add(name);
     }
@@ -161,7 +190,7 @@ export class Groups {
    * a handle.
    */
   async join(name: string, options: JoinOptions): Promise<Response> {
-    if (this.#memberships.get(name)?.hasHandles) throw mixedUseOf(name);
+    if (this.hasHandles(name)) throw mixedUseOf(name);
     const { consumer, requests } = this.#context;
     const request = requests.submit(joinFrame(name, options));
     const membership = this.#membership(name);
@@ -181,8 +210,13 @@ export class Groups {
   async leave(name: string): Promise<void> {
     const membership = this.#memberships.get(name);
     if (membership?.hasHandles) throw mixedUseOf(name);
+    const isRefused =
+      membership?.consumed.isBarred || this.gaps.isRefused(name);
+    const mayBeIn = membership?.mayBeMember || membership?.readers.joins.size;
     membership?.onLeaveCalled();
     this.gaps.onLeaveCalled(name);
+    // The gateway refuses even a leave without the right.
+    if (isRefused && !mayBeIn) return this.#context.journal.flush();
     const frame: Upstream = { type: "leaveGroup", group: name };
     await this.#context.requests.submit(frame).result.promise;
   }
@@ -239,12 +273,30 @@ export class Groups {
     const left = this.#leftAfter.get(group);
     const leave = left && sequenceId <= left.id ? left.leave : undefined;
     const position = this.positionOf(frame);
-    // Without history, a group that nobody has joined needs no reader.
-    const needsReader = position || leave || this.#overtaken.has(group);
-    if (!needsReader && !this.#memberships.has(group)) {
-      return messages.onMessage(frame, bytes);
-    }
     this.#membership(group).deliver({ frame, bytes, position, leave });
+  }
+
+  /** Each resume repeats a `removed` frame, until a later message is acknowledged. */
+  isNewRemoval(revision: number): boolean {
+    return revision > this.#removedAt;
+  }
+
+  onRemoved({ revision, groups, rejoined }: Removal): void {
+    const { inbox, journal } = this.#context;
+    this.#removedAt = revision;
+    const last: LastRemoval = { revision, after: inbox.receivedId };
+    journal.set(REMOVAL_KEY, last);
+    for (const name of groups) {
+      this.#membership(name).onRemoved();
+      if (!rejoined.has(name)) continue;
+      const membership = this.#membership(name);
+      membership.onMember();
+      membership.reportGap();
+    }
+  }
+
+  hasHandles(name: string): boolean {
+    return this.#memberships.get(name)?.hasHandles ?? false;
   }
 
   /** With `hasBacklog`, messages from before the response have yet to be routed. */
@@ -299,13 +351,17 @@ export class Groups {
     return this.#memberships.get(name)?.needsNoRight(join) ?? false;
   }
 
-  /** Call `reportGaps` afterwards. */
-  onRenewed(frame: RenewedFrame): void {
+  /**
+   * With `hasLostRights`, a token has taken a group away since the last such frame.
+   * Call `reportGaps` afterwards.
+   */
+  onRenewed(frame: RenewedFrame, hasLostRights: boolean): void {
     const { groups = [], named = [], interrupted = [] } = frame;
     const present = new Set(groups);
     for (const name of interrupted) {
       this.#memberships.get(name)?.onInterrupted();
     }
+    for (const name of present) this.#membership(name).onMember();
     for (const name of named) {
       if (!present.has(name)) continue;
       const membership = this.#membership(name);
@@ -314,9 +370,13 @@ export class Groups {
       if (isBack) membership.onLeaveOvertaken();
     }
     for (const [name, membership] of [...this.#memberships]) {
-      if (!present.has(name)) membership.onOutside();
+      if (!present.has(name)) membership.onOutside(hasLostRights);
       membership.consumed.regain();
     }
+    clearTimeout(this.#removalTimer);
+    this.#removalTimer = setTimeout(() => {
+      for (const one of [...this.#memberships.values()]) one.onRemovalOverdue();
+    }, REMOVAL_WAIT_MS);
   }
 
   /** See `Membership.disown`. */
@@ -335,6 +395,9 @@ export class Groups {
       if (hasDropped) membership.onMessagesMissed();
       membership.onSessionLost();
     }
+    clearTimeout(this.#removalTimer);
+    this.#removedAt = 0;
+    this.#context.journal.set(REMOVAL_KEY, undefined);
     this.#leftAfter.clear();
     this.#overtaken.clear();
     this.#storeOvertaken();
@@ -344,6 +407,7 @@ export class Groups {
   onNewSession(frame: ConnectedFrame): void {
     const { groups = [], position, rewound, complete } = frame;
     const isFirst = this.#start === undefined;
+    if (!isFirst) this.gaps.onDirectLost();
     this.#setStart(parsePosition(position!));
     const named = new Set(groups);
     for (const name of named) this.#membership(name);
@@ -365,6 +429,7 @@ export class Groups {
   }
 
   onAttached(): void {
+    this.gaps.reportDirect();
     // A consumer has declared that it reads.
     if (this.#context.consumer) this.gaps.onMessagesCalled();
     this.reportGaps();
@@ -376,6 +441,11 @@ export class Groups {
     for (const membership of [...this.#memberships.values()]) {
       membership.reportGap();
     }
+  }
+
+  /** See `Membership.startOver`. */
+  startOver(): void {
+    for (const membership of this.#memberships.values()) membership.startOver();
   }
 
   /**
@@ -396,6 +466,7 @@ export class Groups {
     this.#isClosed = true;
     this.#failure = failure;
     clearTimeout(this.#leaveTimer);
+    clearTimeout(this.#removalTimer);
     for (const membership of this.#memberships.values()) {
       membership.endHandles(failure);
     }

@@ -12,6 +12,7 @@ import { STATE_KEY } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type { Metadata, MessageFrame, StreamPosition } from "../wire/frames.js";
 import { copyJson, type Payload } from "../wire/payload.js";
+import { Repeats } from "./repeats.js";
 import {
   formatWatermark,
   isAfter,
@@ -106,6 +107,12 @@ export interface Message<Json = any> extends GroupMessage<Json> {
    */
   readonly watermark: string;
   /**
+   * True if your program may have had this message before a restart. Only a
+   * client with a `fileStore`, and without the option `acknowledge`, sets this
+   * property. Messages that were still waiting at a crash can have it too.
+   */
+  readonly redelivered?: true;
+  /**
    * Marks the message as processed, for a client with
    * `acknowledge: "processed"`. The client acknowledges the message once all
    * earlier messages are processed too.
@@ -146,6 +153,8 @@ export interface Entry extends MessageId {
   isProcessed: boolean;
   /** True if it is for `messages()`. */
   isPushed?: boolean;
+  /** Set if it is for `messages()`, and of a group. */
+  group?: string;
   /** True once it has left the window, which it can also do unread. */
   isPassed?: boolean;
   /** True while a transaction that will acknowledge this message is open. */
@@ -171,6 +180,7 @@ export interface InboxOwner {
 export class Inbox {
   readonly #journal: Journal;
   readonly #owner: InboxOwner;
+  readonly #repeats: Repeats;
   /** The key is a function, because the message may come back as a proxy. */
   readonly #entries = new WeakMap<Message["processed"], Entry>();
   /**
@@ -214,6 +224,7 @@ export class Inbox {
   constructor(journal: Journal, owner: InboxOwner) {
     this.#journal = journal;
     this.#owner = owner;
+    this.#repeats = new Repeats(journal);
   }
 
   /** The highest sequence id that may be acknowledged. */
@@ -233,6 +244,14 @@ export class Inbox {
     const id = this.#passed.session === session ? this.#passed.sequenceId : 0;
     this.#ids = { session, received: id, stored: id };
     this.#hasDropped = hasSession && stored.get(PASSED_KEY) === true;
+    this.#repeats.restore(stored);
+  }
+
+  /** True if a lost session has left unprocessed messages of the group. */
+  hasOrphansOf(group: string): boolean {
+    if (!this.#hasOrphans) return false;
+    const own = this.#window.filter((entry) => entry.group === group);
+    return own.some((entry) => !entry.isProcessed && !this.isCurrent(entry));
   }
 
   onSession(): void {
@@ -305,6 +324,8 @@ export class Inbox {
   push(fields: GroupMessage): void {
     const entry = this.#routing!;
     entry.isPushed = true;
+    entry.group = fields.group;
+    const redelivered = this.#repeats.onArrival(entry, fields.revision);
     const watermark = () => this.#watermarkOf(entry);
     const processed = (options: { state?: unknown } = {}) => {
       checkOptions(options, ["state"]);
@@ -315,6 +336,7 @@ export class Inbox {
     };
     const message = {
       ...fields,
+      ...(redelivered && { redelivered }),
       sequenceId: entry.sequenceId,
       get watermark() {
         return watermark();
@@ -368,6 +390,30 @@ export class Inbox {
     }
   }
 
+  /** Like `read`, but a message is processed once the loop asks for more, or ends. */
+  async *readAndAcknowledge(
+    signal: AbortSignal,
+  ): AsyncGenerator<Message, void> {
+    for await (const message of this.read(signal)) {
+      const entry = this.#entries.get(message.processed)!;
+      await this.#repeats.beforeGiving(entry).catch(ignore);
+      if (this.#isClosed) return;
+      if (signal.aborted) return this.#putBack(message);
+      this.#repeats.inHand++;
+      try {
+        yield message;
+      } finally {
+        this.#repeats.inHand--;
+        if (!entry.isInTransaction) void this.#markProcessed(entry);
+      }
+    }
+  }
+
+  /** Keeps a message for the next iteration, unless another has it already. */
+  #putBack(message: Message): void {
+    if (this.#iterations.size === 1) this.#unread.unshift(message);
+  }
+
   /** Reserves a message as the input of a transaction. */
   reserve(message: Message): Entry {
     const entry = this.#entries.get(message.processed);
@@ -418,8 +464,10 @@ export class Inbox {
     void this.#advance();
   }
 
-  close(): void {
+  /** With `keep`, the next client resumes the session. */
+  close(keep: boolean): void {
     this.#isClosed = true;
+    this.#repeats.close(keep);
     clearTimeout(this.#ackTimer);
     for (const entry of this.#window) entry.turn?.resolve();
     this.#unread.length = 0;

@@ -31,6 +31,13 @@ import {
 import type { Arrival, Listener, Reader, StoredReader } from "./reader.js";
 import { Readers } from "./readers.js";
 import { type Rewind, rewindOf, withRewind } from "./rewinds.js";
+import {
+  NOT_IN_GROUP,
+  NOT_NAMED,
+  REMOVED,
+  SESSION_ENDED,
+  type Standing,
+} from "./standing.js";
 
 export const MEMBERSHIP_KEY_PREFIX = "membership/";
 
@@ -74,6 +81,8 @@ type JoinedFor = "nobody" | "messages" | "handles";
 export interface StoredMembership {
   joinedFor: JoinedFor;
   isNamed: boolean;
+  /** Absent in the stores of earlier releases. */
+  standing?: Standing;
   messages?: StoredReader;
   metadata?: Metadata;
   /** A gap of `messages()` that has yet to be told. */
@@ -88,6 +97,7 @@ export class Membership {
   #joinedFor: JoinedFor = "nobody";
   /** True if the token or the `connect` handler has put the session in. */
   isNamed = false;
+  #standing: Standing = "outside";
   readonly readers: Readers;
   #rewinds: readonly Rewind[] = [];
   #metadata: Metadata | undefined;
@@ -127,6 +137,17 @@ export class Membership {
     return this.isNamed || this.#joinedFor === "messages";
   }
 
+  /** True if `messages()` reads the group only because the server has added it. */
+  get #isAdded(): boolean {
+    if (this.#joinedFor !== "nobody" || this.isNamed) return false;
+    return this.mayBeMember;
+  }
+
+  /** False if the session is out of the group, and no message of it is on its way. */
+  get mayBeMember(): boolean {
+    return this.#standing === "member" || this.#standing === "absent";
+  }
+
   get #isJoining(): boolean {
     return this.readers.joins.size > 0;
   }
@@ -151,20 +172,22 @@ export class Membership {
 
   onLeaveCalled(): void {
     this.#lastCall = "leave";
-    // The gateway refuses even a leave without the right.
-    if (this.consumed.isBarred) this.clear();
+    if (!this.consumed.isBarred) return;
+    this.#noteUnprocessed();
+    this.clear();
   }
 
   /** Joins for a handle, which has waited for the store to be read. */
   joinHandle(reader: Reader, frame: Upstream): void {
     if (reader.state === "closed") return;
+    const mayBeIn = this.#joinedFor !== "nobody" || this.mayBeMember;
     this.#joinedFor = "handles";
     const isPresence = reader.kind === "presence";
     // `messages()` may still be reading, because the previous client has called
     // `join`, or because a leave has no ack yet.
     if (isPresence || !this.isNamed) this.#closeMessages();
     // Only a new member gets the list of a presence, so leave before the join.
-    if (isPresence && this.readers.all[0] === reader) this.#leave();
+    if (isPresence && mayBeIn && this.readers.all[0] === reader) this.#leave();
     const request = this.#context.requests.submit(frame, { scope: "process" });
     this.readers.joins.set(request, reader);
     this.#store();
@@ -187,7 +210,10 @@ export class Membership {
   leaveIfUnread(): void {
     if (this.#joinedFor !== "handles" || this.hasHandles) return;
     if (this.isNamed || this.#isJoining || this.isLeaving) return;
-    this.#leave();
+    // Without the right to the group, the gateway would refuse the leave.
+    if (this.mayBeMember) return this.#leave();
+    this.#releaseHandles();
+    this.#store();
   }
 
   // Messages
@@ -197,6 +223,8 @@ export class Membership {
     if (this.#isForClosedHandles(arrival)) {
       return this.#dropForClosedHandles(arrival);
     }
+    // Otherwise the message is older than what the client knows.
+    if (!this.mayBeMember && !arrival.leave) this.onMember();
     const state = this.readers.messages?.state ?? "outside";
     // The server has added the session, or the ack of a `join` has yet to come.
     if ((state === "outside" || state === "barred") && !this.hasHandles) {
@@ -254,7 +282,11 @@ export class Membership {
   onJoinOutcome(request: Request, response: Response): void {
     const { error } = response;
     if (!error) this.#metadata = optionsOf(request).metadata ?? this.#metadata;
-    if (!this.readers.joins.has(request)) return this.#store();
+    if (!error || error.name === "AlreadyUsed") this.#setMember();
+    if (!this.readers.joins.has(request)) {
+      this.#store();
+      return this.reportGap();
+    }
     const reader = this.readers.joins.get(request);
     this.readers.joins.delete(request);
     // The application has yet to get this ack.
@@ -278,6 +310,7 @@ export class Membership {
   onLeaveOutcome(request: Request, { error }: Response): void {
     const isForHandles = request.scope !== undefined;
     if (!error) {
+      this.#standing = "outside";
       if (!isForHandles) this.#leaveMessages();
       // The group was named after the last handle had asked to leave it.
       if (this.isNamed) this.#rejoin(this.openMessages());
@@ -373,6 +406,7 @@ export class Membership {
       this.#metadata = undefined;
       return this.#submitRejoin(reader);
     }
+    if (this.#standing === "removed") this.#standing = "outside";
     if (this.consumed.keepsPlace) return this.consumed.bar(error);
     reader.noteGap();
     reader.reportGap();
@@ -435,6 +469,61 @@ export class Membership {
     );
   }
 
+  // Additions and removals by the server
+
+  /** A message or `renewed` shows that the session is in the group. */
+  onMember(): void {
+    if (this.#standing === "member") return;
+    this.#setMember();
+    this.#store();
+  }
+
+  #setMember(): void {
+    if (this.#standing === "removed") this.#noteReadersGap();
+    this.#standing = "member";
+  }
+
+  #noteReadersGap(): void {
+    for (const reader of this.readers.all) {
+      if (!this.readers.isNew(reader)) this.gap.note(reader);
+    }
+  }
+
+  /** Tells the application that the server has removed the session. */
+  onRemoved(): void {
+    const isForNobody = this.#joinedFor === "nobody" && !this.isNamed;
+    this.#standing = "outside";
+    // The server can't add a watch again.
+    if (this.readers.has("presence")) {
+      this.onOutside(true);
+      return this.reportGap();
+    }
+    for (const reader of this.readers.newHandles) reader.onEarlyInterruption();
+    const { handles, messages } = this.readers;
+    const gap: DueGap = { refusal: REMOVED };
+    if (handles.some((one) => !this.readers.isNew(one))) gap.isOfHandles = true;
+    if ((messages || isForNobody) && !this.isLeaving) gap.isOfMessages = true;
+    if (isForNobody) this.#setMessagesAside();
+    else if (this.isContinued) this.#standing = "removed";
+    this.#store();
+    const { gaps } = this.#context;
+    if (isForNobody && gap.isOfMessages) gaps.onLost(this.name);
+    if (gap.isOfHandles || gap.isOfMessages) gaps.tell(this.name, gap);
+  }
+
+  /** Treats the session as removed, if `renewed` has said so and no frame has. */
+  onRemovalOverdue(): void {
+    if (this.#standing === "absent") this.onRemoved();
+  }
+
+  /** Stops reading a group into which only the server had put the session. */
+  #setMessagesAside(): void {
+    const reader = this.readers.messages;
+    if (this.consumed.isBarred) return;
+    if (reader?.place) reader.state = "outside";
+    else this.#closeMessages();
+  }
+
   // Renewals
 
   /**
@@ -485,7 +574,7 @@ export class Membership {
       return this.#store();
     }
     if (this.readers.isRepeatingJoin) this.gap.note();
-    if (!this.isContinued) return this.#store();
+    if (!this.isContinued && !this.#isAdded) return this.#store();
     this.onMessagesMissed();
     for (const reader of this.readers.all) {
       const hasJoined = this.readers
@@ -499,15 +588,23 @@ export class Membership {
 
   /**
    * The session is not in the group. Ends its readers, except for those whose
-   * joins have yet to be answered.
+   * joins have yet to be answered. Without `mayBeRefused`, no token has taken a
+   * group away, so a leave or the server has ended the membership.
    */
-  onOutside(): void {
-    const message = "the session is no longer in the group";
-    const refusal = { name: "Forbidden", message };
-    if (this.consumed.keepsPlace) {
-      this.consumed.onOutside(refusal, this.#joinedFor === "messages");
+  onOutside(mayBeRefused: boolean): void {
+    if (this.#standing === "removed") return;
+    if (this.mayBeMember && !mayBeRefused && !this.isLeaving) {
+      this.#standing = "absent";
       return this.#store();
     }
+    const wasAdded = this.#isAdded;
+    const isWanted = (this.isForMessages || wasAdded) && !this.isLeaving;
+    if (mayBeRefused) this.#standing = "outside";
+    if (this.consumed.keepsPlace) {
+      this.consumed.onOutside(NOT_IN_GROUP, this.#joinedFor === "messages");
+      return this.#store();
+    }
+    if (wasAdded && isWanted && !this.#isJoining) this.openMessages().start();
     // If closed handles have left the group, their last messages may still follow.
     const { hasHandles } = this;
     for (const reader of this.readers.all) {
@@ -516,9 +613,8 @@ export class Membership {
       } else if (this.readers.joinsOf(reader).length > 0) {
         if (reader.state === "reading") this.gap.note(reader);
       } else if (reader.state !== "outside") {
-        const isWanted = this.isForMessages && !this.isLeaving;
-        if (reader.isHandle || isWanted) this.#noteLoss(refusal, reader);
-        this.#end(reader, failureOf(refusal));
+        if (reader.isHandle || isWanted) this.#noteLoss(NOT_IN_GROUP, reader);
+        this.#end(reader, failureOf(NOT_IN_GROUP));
       }
     }
     if (hasHandles) this.#releaseHandles();
@@ -539,7 +635,8 @@ export class Membership {
 
   /** `messages()` has missed something that no rejoin brings back. */
   onMessagesMissed(): void {
-    if (this.isForMessages || this.consumed.isBarred) this.gap.note();
+    const isRead = this.isForMessages || this.#isAdded;
+    if (isRead || this.consumed.isBarred) this.gap.note();
   }
 
   onSessionLost(): void {
@@ -556,6 +653,7 @@ export class Membership {
    * session is in the group from `start` on.
    */
   continueHandles(isNamed: boolean, start: Place | undefined): void {
+    if (this.#standing === "removed") this.#noteReadersGap();
     this.isNamed = isNamed && !this.readers.has("presence");
     for (const reader of this.readers.handles) {
       this.#continueHandle(reader, start);
@@ -565,6 +663,7 @@ export class Membership {
   /** `wasNamed` says whether the lost session's token or handler named the group. */
   continueMessages(wasNamed: boolean, start: Place | undefined): void {
     this.#continueMessages(wasNamed, start);
+    this.#standing = this.isNamed ? "member" : "outside";
     if (this.isNamed) this.consumed.noteGapIfStoreLost();
     this.#releaseHandles();
     this.#store();
@@ -592,21 +691,21 @@ export class Membership {
       this.#rejoin(reader);
     } else if (this.isNamed) {
       const opened = this.openMessages();
+      if (this.mayBeMember && this.#joinedFor === "nobody") this.gap.note();
       opened.start(start);
       if (!opened.place) this.#submitRejoin(opened);
     } else if (isBarred) {
       // It waits for a token or a join that brings the group back.
     } else if (wasNamed) {
-      const message = "the new session's token does not name the group";
-      const refusal = { name: "Forbidden", message };
-      if (isConsumer && !this.isLeaving) return this.consumed.bar(refusal);
-      this.#noteLoss(refusal);
+      if (isConsumer && !this.isLeaving) return this.consumed.bar(NOT_NAMED);
+      this.#noteLoss(NOT_NAMED);
       this.#closeMessages();
-    } else if (reader?.place) {
-      // Only the server had put the lost session into the group.
-      reader.state = "outside";
     } else {
-      this.#closeMessages();
+      if (this.#isAdded && !this.isLeaving) {
+        this.#context.gaps.onLost(this.name);
+        if (!isWanted) this.gap.noteLoss(SESSION_ENDED);
+      }
+      this.#setMessagesAside();
     }
   }
 
@@ -668,11 +767,12 @@ export class Membership {
   /** Notes that a reader, or else `messages()`, has lost the group. */
   #noteLoss(refusal: ErrorDetail, reader?: Reader): void {
     this.gap.noteLoss(refusal, reader);
-    if (!reader?.isHandle) this.#context.gaps.onLost(this.name);
+    if (!reader?.isHandle) this.#context.gaps.onLost(this.name, "refused");
   }
 
-  /** Tells of a gap, unless a rejoin has yet to end it. */
+  /** Tells of a gap, unless a rejoin or the server has yet to end it. */
   reportGap(): void {
+    if (this.#standing === "removed") return;
     if (this.readers.rejoins.length === 0) this.#tellGap([]);
   }
 
@@ -703,6 +803,8 @@ export class Membership {
   restore(record: StoredMembership, place: Place | undefined): void {
     this.#joinedFor = record.joinedFor;
     this.isNamed = record.isNamed;
+    const isOutside = record.messages?.state === "outside";
+    this.#standing = record.standing ?? (isOutside ? "outside" : "member");
     this.#metadata = record.metadata;
     this.gap.restore(record.gap);
     this.#rewinds = record.rewinds;
@@ -728,6 +830,7 @@ export class Membership {
     const reader = this.readers.messages;
     if (!reader || this.consumed.isBarred) return;
     const isContinuing = reader.state === "continuing";
+    if (this.#standing === "removed" && !isContinuing) return;
     const barredAfter = this.consumed.barredAfter ?? 0;
     const isBehind = hasOrphans || this.#context.inbox.storedId < barredAfter;
     const wasRejoining = isContinuing || awaitsContinuation(reader.place);
@@ -736,8 +839,22 @@ export class Membership {
     if (isInterrupted && isWanted) this.rejoinMessages(reader);
   }
 
+  /**
+   * The previous client's session has ended, and this client does not catch up. The
+   * gap's error is void if the group is back before `messages()` is called.
+   */
+  startOver(): void {
+    const wasRead = (this.isForMessages || this.#isAdded) && !this.isLeaving;
+    this.clear();
+    if (!wasRead) return;
+    const { gaps } = this.#context;
+    gaps.onLost(this.name);
+    gaps.tell(this.name, { isOfMessages: true, refusal: SESSION_ENDED });
+  }
+
   /** Forgets the previous client's membership. Joins that are under way stay. */
   clear(): void {
+    this.#standing = "outside";
     this.#closeMessages();
     this.#releaseHandles();
     this.#metadata = undefined;
@@ -759,7 +876,7 @@ export class Membership {
     this.#storePlace();
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
     const isUsed = this.#isAskedFor || this.readers.all.length > 0;
-    if (!isUsed && !this.gap.isDue) {
+    if (!isUsed && !this.mayBeMember && !this.gap.isDue) {
       this.#context.onUnused(this.name);
       this.#context.journal.set(key, undefined);
       return;
@@ -768,6 +885,7 @@ export class Membership {
     const record: StoredMembership = {
       joinedFor: this.#joinedFor,
       isNamed: this.isNamed,
+      standing: this.#standing,
       messages: reader && {
         state: reader.state,
         skipThrough: reader.skipThrough,
@@ -809,7 +927,14 @@ export class Membership {
     const { gaps, inbox } = this.#context;
     const skipThrough = this.readers.messages?.skipThrough ?? 0;
     if (skipThrough > inbox.storedId) gaps.onLeftTooEarly(this.name);
+    this.#noteUnprocessed();
     this.#closeMessages();
+  }
+
+  /** Without a reader, a restart won't catch up on what a lost session had brought. */
+  #noteUnprocessed(): void {
+    const { gaps, inbox } = this.#context;
+    if (inbox.hasOrphansOf(this.name)) gaps.onLeftTooEarly(this.name);
   }
 
   /** The session is not in the group for closed handles any more. */

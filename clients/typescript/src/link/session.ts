@@ -236,13 +236,15 @@ export class Session {
 
   /**
    * Notes the count of a `renewed`. Its interruptions must be handled in the
-   * same step, because the gateway won't name them again.
+   * same step, because the gateway won't name them again. Returns true if the count
+   * has changed.
    */
-  noteRemovals(removals: number | undefined): void {
+  noteRemovals(removals = 0): boolean {
     const session = this.#current;
-    if (!session || session.removals === removals) return;
+    if (!session || (session.removals ?? 0) === removals) return false;
     session.removals = removals;
     this.#set(session);
+    return true;
   }
 
   /** Tries once to end the session at the gateway, on a socket of its own. */

@@ -53,6 +53,7 @@ export function fileStore(directory: string): Store {
 class FileStore implements Store {
   /** Keeps Vue from making a proxy, which would lack the private members. */
   readonly [Symbol.toStringTag] = "FileStore";
+  readonly isOnDisk = true;
   readonly #directory: string;
   readonly #path: string;
   #entries = new Map<string, string>();

@@ -20,6 +20,12 @@ export interface Store {
    */
   readonly isVolatile?: boolean;
   /**
+   * True for `fileStore`, which changes the default of `acknowledge`.
+   *
+   * @internal
+   */
+  readonly isOnDisk?: boolean;
+  /**
    * Locks the store for this client, and returns all entries.
    *
    * @param warn - Call this function to make the client emit the event `error`,

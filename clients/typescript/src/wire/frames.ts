@@ -316,6 +316,18 @@ export interface RenewedFrame {
   interrupted?: string[];
 }
 
+/** Your server has removed the session from groups. */
+export interface RemovedFrame {
+  /** The kind of frame. */
+  type: "system";
+  /** The kind of system event. */
+  event: "removed";
+  /** The groups that the session has left. */
+  groups: string[];
+  /** A number that is greater for each later removal. */
+  revision: number;
+}
+
 /** A frame that the gateway sends to the client. */
 export type Downstream =
   | MessageFrame
@@ -336,6 +348,7 @@ export type Downstream =
       event: "ended";
     } & Tombstone)
   | RenewedFrame
+  | RemovedFrame
   | {
       /** The kind of frame. */
       type: "system";

@@ -11,6 +11,7 @@ export type {
   ErrorDetail,
   MessageFrame,
   Publish,
+  RemovedFrame,
   RenewedFrame,
   Response,
   Settlement,

@@ -1,0 +1,67 @@
+/**
+ * Tells which messages the previous client of the store may have given to the
+ * application. One write covers all messages that have arrived, so that a fast
+ * loop does not wait for the disk at each message.
+ */
+import type { Journal, Stored } from "../stores/journal.js";
+import { isAfter, type MessageId } from "./watermark.js";
+
+const KEY = "given";
+
+/**
+ * The last message that may have been given out. A catch-up brings a message under
+ * a new id, so the highest revision is there too.
+ */
+interface Mark extends MessageId {
+  readonly revision: number;
+}
+
+const NOTHING: Mark = { session: 0, sequenceId: 0, revision: 0 };
+
+export class Repeats {
+  readonly #journal: Journal;
+  #inherited = NOTHING;
+  #arrived = NOTHING;
+  #stored = NOTHING;
+  /** The number of messages that loops are handling. */
+  inHand = 0;
+
+  constructor(journal: Journal) {
+    this.#journal = journal;
+  }
+
+  restore(stored: Stored): void {
+    this.#inherited = stored.get<Mark>(KEY) ?? NOTHING;
+    this.#arrived = this.#inherited;
+  }
+
+  /** Notes a message for `messages()`, and returns true if it may be a repeat. */
+  onArrival(id: MessageId, revision: number | undefined): boolean {
+    const arrived = this.#arrived;
+    const last = isAfter(id, arrived) ? id : arrived;
+    this.#arrived = {
+      session: last.session,
+      sequenceId: last.sequenceId,
+      revision: Math.max(arrived.revision, revision ?? 0),
+    };
+    if (!isAfter(id, this.#inherited)) return true;
+    return revision !== undefined && revision <= this.#inherited.revision;
+  }
+
+  /** Resolves when the store knows that the message may have been given out. */
+  async beforeGiving(id: MessageId): Promise<void> {
+    if (!isAfter(id, this.#stored)) return;
+    const mark = this.#arrived;
+    this.#journal.set(KEY, mark);
+    await this.#journal.flush();
+    this.#stored = mark;
+  }
+
+  /** With `keep`, the next client resumes the session. */
+  close(keep: boolean): void {
+    // Otherwise this client has acknowledged all that it has given out.
+    if (keep && this.inHand > 0) return;
+    const isNeeded = keep && this.#inherited !== NOTHING;
+    this.#journal.set(KEY, isNeeded ? this.#inherited : undefined);
+  }
+}
