@@ -5,10 +5,9 @@ import re
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
-import jwt
-
 from .._errors import OutcomeUnknown, PayloadMismatch, Refused, Unauthorized
 from .._message import Message, decode_data, encode_message, from_json, to_json
+from .._tokens import read_claims
 
 Frame = dict[str, Any]
 
@@ -115,11 +114,10 @@ def backoff(failures: int) -> float:
 def _lasting_claims(token: str | None) -> dict[str, Any]:
     if token is None:
         return {}
-    try:
-        claims = jwt.decode(token, options={"verify_signature": False})
-    except jwt.InvalidTokenError:
+    claims = read_claims(token)
+    if claims is None:
         # Without its claims, the URL would seem to name another user than the store's.
-        raise ValueError("the URL's access_token is not a whole JWT") from None
+        raise ValueError("the URL's access_token is not a whole JWT")
     for name in ("iat", "nbf", "exp", "jti"):
         claims.pop(name, None)
     return claims

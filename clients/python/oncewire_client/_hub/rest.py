@@ -15,10 +15,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import httpx
-import jwt
 
 from .._errors import UNKNOWN_PATH_CODE, OutcomeUnknown, Refused, Unavailable, refusal
 from .._message import from_json, to_json
+from .._tokens import sign_token
 from .deadline import SLOW_BYTES_PER_SECOND, response_within
 from .transport import Transport
 
@@ -87,7 +87,7 @@ class Rest:
         # Rounding up could make the token newer than a revocation that followed it.
         issued_ms = (issued_at - EPOCH) // MILLISECOND
         times = {"iat": issued_ms / 1000, "exp": issued_ms / 1000 + seconds}
-        return jwt.encode({**claims, **times}, self._key, "HS256")
+        return sign_token({**claims, **times}, self._key)
 
     def _url(self, path: str, query: Mapping[str, Any] | None) -> httpx.URL:
         """Returns the URL of a path below the hub."""
