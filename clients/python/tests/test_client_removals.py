@@ -208,6 +208,38 @@ def test_that_gap_waits_for_the_groups_first_reader(device, relay, admin, sign):
     assert Application(client).through("out") == [*earlier, "out"]
 
 
+def test_the_server_may_add_the_client_between_two_tries_of_a_join(
+    device, relay, admin
+):
+    device.claims["roles"] = [SEND]
+    # The second try waits for a new token, which does not come.
+    urls = [device.url()]
+    client = device.connect(urls.pop, response_seconds=PATIENCE_SECONDS)
+    application = Application(client)
+    until(lambda: relay.seen("ack"))
+    admin.add_user_to_group("ada", "room.a")
+    admin.publish("room.a", 1)
+    application.through(1)
+    with device.lost_session():
+        client.close()
+    client = device.start()
+    application = Application(client)
+    joined(application.reader)
+    assert application.through("out") == [1, "out"]
+
+
+def test_a_lost_permission_is_a_gap_before_the_reader_raises(device, admin):
+    client, application = enter(device, admin, "role")
+    device.claims["roles"] = [SEND]
+    admin.revoke_tokens("ada")
+    admin.publish("room.a", 1)
+    with pytest.raises(Unauthorized):
+        application.through(1)
+    assert application.events == ["out"]
+    device.claims["roles"] = [JOIN]
+    assert Application(client).through(1) == ["gap", 1]
+
+
 def test_a_restart_after_the_session_has_ended_catches_up_or_reports_gaps(
     device, admin
 ):

@@ -125,6 +125,7 @@ def test_the_page_for_devices(reader):
     reader.paste("access.py", "def get_url")
     reader.paste("kiosk.py", "rewind")
     reader.paste("failed.py", "AsyncClient")
+    reader.paste("gaps.py", "on_gap")
     with Hub("chat", reader.connection_string) as hub:
         publish_malformed(hub, "kiosk.7", {})
         hub.publish("kiosk.7", "unlock")
@@ -133,6 +134,14 @@ def test_the_page_for_devices(reader):
         kiosk.kill()
         assert "payroll Unauthorized" in reader.output(".venv/bin/python failed.py")
         assert data_in(hub, "readings") == [{"celsius": 21.5}]
+        kiosk = reader.start(".venv/bin/python gaps.py")
+        hub.remove_user_from_group("kiosk-7", "kiosk.7")
+        kiosk.printed("no commands for now")
+        hub.add_user_to_group("kiosk-7", "kiosk.7")
+        publish_malformed(hub, "kiosk.7", {})
+        hub.publish("kiosk.7", "reboot")
+        kiosk.printed("Commands may be missing")
+        kiosk.printed("reboot")
     assert reader.untested == []
 
 

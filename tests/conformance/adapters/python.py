@@ -25,12 +25,15 @@ FEATURES = [
     "strictGaps",
     "skipsStreams",
     "badRoutes",
+    "everyGap",
+    "serverGroups",
 ]
 POLL_SECONDS = 0.05
 REJOIN_SECONDS = 0.5
 
 
 def report(event, **fields):
+    fields = {name: value for name, value in fields.items() if value is not None}
     # One write, so that neither another thread nor a kill can split the line.
     os.write(1, f"{json.dumps({'event': event, **fields})}\n".encode())
 
@@ -72,7 +75,7 @@ class Adapter:
         self.running = []
         # `publish` blocks, so these requests wait for each other.
         self.requests = asyncio.Queue()
-        # By group, set by the command `processed`.
+        # By group, or None for direct messages. Set by the command `processed`.
         self.processed = {}
 
     def spawn(self, coroutine):
@@ -83,13 +86,15 @@ class Adapter:
     async def serve(self):
         self.spawn(self.watch_session())
         self.spawn(self.answer_requests())
-        for group in self.settings["groups"]:
+        direct = self.client.messages(on_gap=lambda: report("gap"))
+        self.spawn(self.pass_messages(direct, None))
+        for group in self.settings["groups"] + self.settings.get("serverGroups", []):
             self.spawn(self.read(group))
         while (command := await next_command())["do"] != "stop":
             if command["do"] == "join":
                 self.spawn(self.read(command["group"], command["id"]))
             elif command["do"] == "processed":
-                self.processed[command["group"]].set()
+                self.processed[command.get("group")].set()
             else:
                 self.requests.put_nowait(command)
         for task in self.running:
@@ -135,7 +140,7 @@ class Adapter:
 
     async def read(self, group, join_id=None):
         while True:
-            reader = self.client.group(group, on_gap=lambda: report("gap", group=group))
+            reader = self.open_reader(group)
             # It does not wait for the join, because it must read its store while offline.
             answer = None
             if join_id is not None:
@@ -150,6 +155,13 @@ class Adapter:
                     await answer
             join_id = None
             await asyncio.sleep(REJOIN_SECONDS)
+
+    def open_reader(self, group):
+        def on_gap():
+            report("gap", group=group, error="Removed" if reader.is_removed else None)
+
+        reader = self.client.group(group, on_gap=on_gap)
+        return reader
 
     async def answer_join(self, reader, join_id):
         try:

@@ -387,6 +387,10 @@ class AsyncClient:
           it at a *gap*, where messages may be missing, before it returns the next
           message.
 
+        If your server removes the client from the group, the reader reports a gap, sets
+        its `is_removed`, and stays open. A new call of this method then joins again, if
+        the token has the role to join.
+
         Suppose that you have read a group and left it. If you join again with a
         `rewind` by number or by time, the reader reports a gap instead, because that
         rewind could repeat messages.
@@ -714,6 +718,10 @@ class Client:
         - `metadata` is what watchers of the group's presence see about this client.
         - `on_gap` is a function without arguments. The reader calls it at a *gap*,
           where messages may be missing, before it returns the next message.
+
+        If your server removes the client from the group, the reader reports a gap, sets
+        its `is_removed`, and stays open. A new call of this method then joins again, if
+        the token has the role to join.
 
         Suppose that you have read a group and left it. If you join again with a
         `rewind` by number or by time, the reader reports a gap instead, because that

@@ -88,7 +88,9 @@ class Group:
     is_removed: bool = False
     """True from the gap that says that the session is out, until it is in again."""
     owes_gap: bool = False
-    """True if the application has left before it had all messages, until it is back."""
+    """True if the return to the group is a gap: the application has left before it had
+    all messages, or the gateway has refused to let the client back in.
+    """
 
     def __post_init__(self) -> None:
         """Restores the types that JSON has lost."""
@@ -234,7 +236,12 @@ class Group:
             self.rewind = None
             self.state = State.INTERRUPTED
 
-    def on_refused(self) -> None:
+    def on_refused(self, inbox: Inbox) -> None:
+        is_reported = self.is_removed or self.owes_gap
+        if self.state is State.INTERRUPTED and not is_reported:
+            # Unlike after a removal, the next reader raises too, or else catches up.
+            inbox.add_removal(self.name)
+            self.owes_gap = True
         self.unanswered_joins = 0
         if self.rewind:
             # This reader got nothing, so the next one's rewind must still apply.

@@ -165,8 +165,8 @@ class Groups:
                 continue
             if is_missing:
                 group.is_added_by_server = False
-            if is_member and group.wish is Wish.NOTHING:
-                group.is_added_by_server = name not in self._named
+            if is_member:
+                self._note_who_added(group)
             if name in interrupted or not is_member:
                 group.interrupt()
             if group.needs_request(is_member and name in self._named):
@@ -343,7 +343,7 @@ class Groups:
         # A group that is joined only for presence has no loop that would raise.
         text = "The client can't join %s. %s: %s"
         log_later(logging.WARNING, text, group.name, error, reason)
-        group.on_refused()
+        group.on_refused(self._inbox)
 
     def _depends_on_server(self, group: Group) -> bool:
         """True if a forbidden join is no error, because the server adds the client."""
@@ -375,8 +375,7 @@ class Groups:
         self._members.add(group.name)
         if self._awaits_ack(group):
             return False
-        if group.wish is Wish.NOTHING:
-            group.is_added_by_server = group.name not in self._named
+        self._note_who_added(group)
         epoch = Place.parse(self._position).epoch
         is_new = group.accepts(message, epoch, self._inbox)
         if group.will_continue(group.name in self._named):
@@ -388,6 +387,12 @@ class Groups:
             self._store.save("group", name, self._groups.get(name))
             self._inbox.wake(name)
         self._changed.clear()
+
+    def _note_who_added(self, group: Group) -> None:
+        """The session is in the group. Without a join or a token, that is the server's doing."""
+        was_forbidden = group.name in self.forbidden or group.name in self._second_tries
+        if was_forbidden or group.wish in (Wish.NOTHING, Wish.REFUSED):
+            group.is_added_by_server = group.name not in self._named
 
     def _awaits_ack(self, group: Group) -> bool:
         return group.awaits_ack(group.name in self._named)

@@ -156,8 +156,9 @@ class AsyncReader:
         """Whether the latest gap says that the client is out of the group.
 
         Read it in `on_gap`. It is `True` if your server has removed the client, or had
-        added only a session that is now lost. The reader stays open. When the client
-        is in the group again, the reader reports another gap, with `False`.
+        added only a session that is now lost. The reader then stays open. It is also
+        `True` if the client has lost its permission, and the reader then raises
+        `Refused`. When the client is in the group again, a gap with `False` follows.
         """
         self._caller = caller
         self._session = caller.engine.session
@@ -411,8 +412,9 @@ class Reader:
         """Whether the latest gap says that the client is out of the group.
 
         Read it in `on_gap`. It is `True` if your server has removed the client, or had
-        added only a session that is now lost. The reader stays open. When the client
-        is in the group again, the reader reports another gap, with `False`.
+        added only a session that is now lost. The reader then stays open. It is also
+        `True` if the client has lost its permission, and the reader then raises
+        `Refused`. When the client is in the group again, a gap with `False` follows.
         """
         return self._async.is_removed
 

@@ -324,6 +324,8 @@ class Operations:
     async def remove_user_from_group(self, user: str, group: str) -> None:
         """Removes a user's current sessions from a group.
 
+        Oncewire's client libraries report a gap in the group to their application.
+
         The user's client can still come back if it has the role to join the group, or
         if its URL lists the group. To keep the user out, omit that role and that group
         from their new URLs, and call `revoke_tokens`.
