@@ -143,6 +143,45 @@ test("the README's command starts a gateway, to which Azure's SDK sends a first 
   ]);
 });
 
+test("the README's client reports a gap for the direct messages of a lost session", async (t) => {
+  const { reader, gateway } = await withOurClients(t);
+  const hub = new WebPubSubServiceClient(gateway.connectionString, "chat", {
+    allowInsecureConnection: true,
+  });
+  const { url } = await hub.getClientAccessToken({ userId: "ada" });
+  // Stands in for the README's server. A new session has to wait for a line of input.
+  const server = `
+    import { once } from "node:events";
+    let isAsleep = false;
+    async function fetch(route) {
+      if (route === "/api/hello") {
+        isAsleep = true;
+        return console.log("started");
+      }
+      if (isAsleep) await once(process.stdin, "data");
+      isAsleep = false;
+      return new Response("${url}");
+    }
+  `;
+  await reader.paste("page.mjs", server + README.block("js", "OncewireClient"));
+  const client = reader.run("exec node page.mjs");
+  const send = (text) =>
+    hub.sendToUser("ada", text, { contentType: "text/plain" });
+  await client.printed(/^started$/);
+  await hub.closeUserConnections("ada");
+  await send("missed");
+  client.child.stdin.write("wake up\n");
+  await client.printed(/may have missed/);
+  await send("later");
+  await client.printed(/^later$/);
+
+  assert.deepEqual(client.lines, [
+    "started",
+    "this client may have missed messages",
+    "later",
+  ]);
+});
+
 test("the README's dialogue is what a gateway says, but for the fields that it omits", async (t) => {
   const gateway = await Gateway.start(t);
   const url = await clientUrl(gateway.endpoint, { groups: ["lobby"] });

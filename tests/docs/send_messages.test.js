@@ -29,7 +29,8 @@ function evaluate(code, variables) {
 class Tab {
   /** The arguments of each `console.log` of the sample. */
   logged = [];
-  events = [];
+  /** The group of each gap, which is undefined for direct messages. */
+  gaps = [];
   isOffline = false;
 
   static async open(t, getUrl, { joinsLobby = true } = {}) {
@@ -41,8 +42,7 @@ class Tab {
     const setup = `${PAGE.block("js", "new OncewireClient")}return client;`;
     tab.client = await evaluate(setup, { OncewireClient, fetch });
     t.after(() => tab.client.close());
-    for (const event of ["gap", "sessionLost"])
-      tab.client.on(event, () => tab.events.push(event));
+    tab.client.on("gap", ({ group }) => tab.gaps.push(group));
     const [join, ...loop] = PAGE.block("js", "console.log").split("\n");
     if (joinsLobby) await tab.run(join);
     tab.run(loop.join("\n"));
@@ -209,6 +209,23 @@ test("the samples of Send messages reach the clients that the page says", async 
     });
   });
 
+  await t.test("a removal is a gap, and so is the return", async (t) => {
+    const ada = await open(t, "ada");
+    const errors = [];
+    ada.client.on("gap", ({ error }) => errors.push(error !== undefined));
+    const publish = (title) => hub.publish("team.7", { json: { title } });
+    const [add, remove] = MEMBERSHIPS.JavaScript;
+    await from.JavaScript(add);
+    await publish("Before");
+    await from.JavaScript(remove);
+    await publish("Missed");
+    await from.JavaScript(add);
+    await publish("After");
+    assert.deepEqual(await ada.titles(hub), ["Before", "After"]);
+    assert.deepEqual(ada.gaps, ["team.7", "team.7"]);
+    assert.deepEqual(errors, [true, false]);
+  });
+
   await t.test("a token puts its sessions into a group", async (t) => {
     for (const [url] of [
       await from.JavaScript("clientUrl", "", "console.log(url);"),
@@ -232,7 +249,9 @@ test("the samples of Send messages reach the clients that the page says", async 
     const { ada, adaAgain, bob, id } = await openTabs(t);
     for (const tab of [ada, bob]) tab.isOffline = true;
     await from.JavaScript("closeUserConnections", id);
-    await until("the ends", () => ada.events[0] && bob.events[0]);
+    await until("the ends", () =>
+      [ada, bob].every(({ client }) => client.status !== "connected"),
+    );
     const json = (title) => ({ json: { title } });
     await hub.publish("lobby", json("Kept"));
     await hub.publish("lobby", json("Excluded"), { excluded: [id] });
@@ -242,7 +261,7 @@ test("the samples of Send messages reach the clients that the page says", async 
       tab.isOffline = false;
       await until("the catch-up", () => tab.logged[0]);
       assert.deepEqual(await tab.titles(hub), ["Kept"]);
-      assert.deepEqual(tab.events, ["sessionLost", "gap"]);
+      assert.deepEqual(tab.gaps.toSorted(), ["lobby", undefined]);
     }
     assert.deepEqual(await adaAgain.titles(hub), ["Kept", "Excluded", "All"]);
   });
