@@ -15,6 +15,8 @@ const ROUNDS = 5;
 const STEPS_PER_ROUND = 6;
 const PAUSES_MS = [0, 0, 10, 50, 200];
 const RETRY_MS = 300;
+/** Long enough for a client that acknowledges too early to store that. */
+const HANDLING_MS = 300;
 /** The client must know the frame `removed`. */
 const LEVEL_MIN = 3;
 
@@ -40,6 +42,7 @@ export function mixesFor(level, features) {
 export async function mixFaults(stage, { settings }, seed) {
   const mix = new Mix(stage, seed);
   await mix.start(settings);
+  if (settings.isConsumer) await mix.killInHandler();
   for (let round = 0; round < ROUNDS; round++) {
     await mix.disturb();
     await mix.settle();
@@ -90,6 +93,17 @@ class Mix {
   /** For the database. */
   fail(text) {
     this.#stage.fail(text);
+  }
+
+  /** Kills a consumer that has a message in hand. Chance alone seldom does that. */
+  async killInHandler() {
+    const stage = this.#stage;
+    this.#hang();
+    await this.#send(this.#joined[0]);
+    await stage.until("a message in hand", () => this.#database.hangingCount);
+    await sleep(HANDLING_MS);
+    await stage.client.kill();
+    await this.settle();
   }
 
   async disturb() {
