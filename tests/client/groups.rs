@@ -239,7 +239,7 @@ fn a_refused_rejoin_is_a_gap_with_its_error() {
 }
 
 #[test]
-fn without_a_callback_a_lost_session_and_its_gaps_are_one_warning_each() {
+fn without_a_callback_the_gaps_of_a_lost_session_are_one_warning() {
     run(Setup::Json, async |hub| {
         let capture = LogCapture::start();
         let count = |text| capture.log().text().matches(text).count();
@@ -250,7 +250,7 @@ fn without_a_callback_a_lost_session_and_its_gaps_are_one_warning_each() {
         start_reading(&client);
         for losses in 1..=2 {
             hub.rest("POST", "users/ann/:closeConnections", "").await;
-            wait_until(async || count("Handle Event::SessionLost") == losses).await;
+            wait_until(async || count("Handle Event::Gap") == losses).await;
             // Its ack follows those of the rejoins.
             with_timeout(client.publish("other", "")).await.unwrap();
             assert_eq!(count("Handle Event::Gap"), losses);
@@ -263,17 +263,14 @@ fn a_lost_session_is_a_warning_only_once_the_program_reads() {
     run(Setup::Json, async |hub| {
         let capture = LogCapture::start();
         let count = |text| capture.log().text().matches(text).count();
-        let token = Token::user("ann").group("a");
-        let client = with_timeout(hub.builder_for(&token).connect())
-            .await
-            .unwrap();
+        let client = with_timeout(hub.builder().connect()).await.unwrap();
         hub.rest("POST", "users/ann/:closeConnections", "").await;
-        // The gap follows the loss.
-        wait_until(async || count("Handle Event::Gap") == 1).await;
-        assert_eq!(count("Handle Event::SessionLost"), 0);
+        // Only the next session can execute this.
+        with_timeout(client.publish("other", "")).await.unwrap();
+        assert_eq!(count("Handle Event::Gap"), 0);
 
         start_reading(&client);
-        assert_eq!(count("Handle Event::SessionLost"), 1);
+        wait_until(async || count("Handle Event::Gap") == 1).await;
     });
 }
 

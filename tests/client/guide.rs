@@ -31,7 +31,7 @@ macro_rules! samples {
     };
 }
 
-samples!(hello, producer, ledger, receipts, worker, room);
+samples!(hello, producer, ledger, receipts, worker, room, news);
 
 fn rust_blocks(page: &str) -> Vec<&str> {
     page.split("```rust\n")
@@ -63,6 +63,19 @@ fn the_short_samples_print_what_the_guide_says() {
             assert_eq!(process.line().await, output);
             process.succeeds().await;
         }
+    });
+}
+
+#[test]
+fn the_reader_of_news_prints_its_gaps() {
+    run(Setup::Json, async |hub| {
+        let mut reader = hub.spawn("sample news");
+        reader.wait_for("waiting for news").await;
+        hub.publish("news", ["first"]).await;
+        reader.wait_for("first").await;
+        hub.rest("POST", "users/ann/:closeConnections", "").await;
+        assert_eq!(reader.line().await, "direct messages may be missing");
+        assert_eq!(reader.line().await, "messages of news may be missing");
     });
 }
 

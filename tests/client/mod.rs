@@ -32,6 +32,7 @@ macro_rules! scenarios {
 
 mod crashes;
 mod features;
+mod gaps;
 mod groups;
 mod guide;
 mod leases;

@@ -17,9 +17,10 @@ pub fn run(program: &str, protocol: Protocol) {
         .split(' ')
         .map(str::to_owned)
         .collect();
-    let builder = builder(urls, protocol)
-        .store(FileStore::open(name).unwrap())
-        .acknowledge(Acknowledge::Processed);
+    let mut builder = builder(urls, protocol).store(FileStore::open(name).unwrap());
+    if name != "reader" {
+        builder = builder.acknowledge(Acknowledge::Processed);
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -29,6 +30,7 @@ pub fn run(program: &str, protocol: Protocol) {
         match name {
             "producer" => produce(builder, argument).await,
             "consumer" => consume(builder, argument).await,
+            "reader" => read(builder, argument).await,
             "transformer" => transform(builder).await,
             "worker" => work(builder, argument).await,
             "fragile" => work_until_fatal(builder).await,
@@ -92,6 +94,26 @@ async fn consume(builder: Builder, pause_at: &str) {
             .unwrap();
         reach(&format!("committed {text}"), pause_at);
         message.processed();
+    }
+}
+
+/// Prints the messages of `g` up to the text `end`, and leaves their acknowledgement to the client.
+async fn read(builder: Builder, pause_at: &str) {
+    let client = builder.connect().await.unwrap();
+    client.join("g").await.unwrap();
+    println!("ready");
+    loop {
+        let message = client.next_message().await.unwrap();
+        let text = message.text().unwrap();
+        client.save().await.unwrap();
+        if message.is_possible_repeat() {
+            print!("perhaps again ");
+        }
+        reach(text, pause_at);
+        if text == "end" {
+            message.processed();
+            return client.suspend().await.unwrap();
+        }
     }
 }
 

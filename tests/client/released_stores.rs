@@ -182,6 +182,9 @@ async fn check(release: &Path, name: &str, is_resumed: bool) {
     if !is_resumed || name == "lost" {
         expected_reports.insert(format!("gap in {input}"));
     }
+    if !is_resumed {
+        expected_reports.insert("direct gap".to_owned());
+    }
     let mut expected = Vec::new();
     if is_resumed {
         expected.push((input.clone(), "2".to_owned()));
@@ -206,7 +209,10 @@ async fn check(release: &Path, name: &str, is_resumed: bool) {
 /// Describes a gap or a failed request.
 fn report_of(event: Event) -> Option<String> {
     match event {
-        Event::Gap { group, .. } => Some(format!("gap in {group}")),
+        Event::Gap {
+            group: Some(group), ..
+        } => Some(format!("gap in {group}")),
+        Event::Gap { group: None, .. } => Some("direct gap".to_owned()),
         Event::Failed { request, error } => Some(match *request {
             Request::JoinGroup { group, .. } => format!("failed to join {group}"),
             request => format!("{request:?}: {error}"),

@@ -420,22 +420,41 @@ impl Events {
         self.find(|event| is_wanted(&event).then_some(())).await;
     }
 
-    /// Returns the group of the next gap, and the name of its error.
+    /// Returns the group of the next gap that has one, and the name of its error.
     pub async fn gap(&mut self) -> (String, Option<ErrorName>) {
         self.find(|event| match event {
             Event::Gap { group, error } => {
-                Some((group.to_string(), error.and_then(|error| error.name())))
+                Some((group?.to_string(), error.and_then(|error| error.name())))
             }
             _ => None,
         })
         .await
     }
 
-    /// Skips the events so far, none of which may be a gap. A gap would have come before its group's next message.
+    /// Skips the events so far, and describes their gaps.
+    pub fn gaps(&mut self) -> Vec<String> {
+        let mut gaps = Vec::new();
+        while let Ok(event) = self.0.try_recv() {
+            let Event::Gap { group, error } = event else {
+                continue;
+            };
+            gaps.push(match (group, error) {
+                (None, _) => "direct".to_owned(),
+                (Some(group), None) => group.to_string(),
+                (Some(group), Some(_)) => format!("out of {group}"),
+            });
+        }
+        gaps
+    }
+
+    /// Skips the events so far, none of which may be a group's gap. That would have come before its group's next message.
     #[track_caller]
     pub fn assert_no_gap(&mut self) {
         while let Ok(event) = self.0.try_recv() {
-            assert!(!matches!(event, Event::Gap { .. }), "{event:?}");
+            assert!(
+                !matches!(event, Event::Gap { group: Some(_), .. }),
+                "{event:?}"
+            );
         }
     }
 

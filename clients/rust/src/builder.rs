@@ -44,6 +44,7 @@ impl Client {
         Builder {
             get_url: Box::new(move || get_url().map(|result| result.map_err(Into::into)).boxed()),
             settings: Settings::default(),
+            acknowledge: None,
             store: None,
             watermark: None,
             tls: None,
@@ -58,6 +59,8 @@ impl Client {
 pub struct Builder {
     get_url: UrlSource,
     settings: Settings,
+    /// The application's choice. The default depends on the store.
+    acknowledge: Option<Acknowledge>,
     store: Option<Box<dyn Store>>,
     watermark: Option<Watermark>,
     tls: Option<Arc<ClientConfig>>,
@@ -73,9 +76,10 @@ impl Builder {
         self
     }
 
-    /// Sets when messages are acknowledged. The default is [`Acknowledge::Received`].
+    /// Sets when messages are acknowledged. The default is [`Acknowledge::Next`] with a store, and
+    /// [`Acknowledge::Received`] without one.
     pub fn acknowledge(mut self, acknowledge: Acknowledge) -> Self {
-        self.settings.acknowledge = acknowledge;
+        self.acknowledge = Some(acknowledge);
         self
     }
 
@@ -184,7 +188,7 @@ impl Builder {
     }
 
     /// Calls `callback` with each event. It runs in the client's task, so it must not block. Without a
-    /// callback, gaps, lost sessions and failures are logged as warnings, through `tracing`.
+    /// callback, gaps, unknown outcomes and failures are logged as warnings, through `tracing`.
     pub fn on_event(mut self, callback: impl FnMut(Event) + Send + 'static) -> Self {
         self.on_event = Some(Box::new(callback));
         self
@@ -206,27 +210,7 @@ impl Builder {
     /// # Errors
     /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.
     pub async fn connect(self) -> Result<Client, Error> {
-        let mut settings = self.settings;
-        if settings.uses_watermark && settings.acknowledge != Acknowledge::Processed {
-            // With `Acknowledge::Received`, a message would be acknowledged before the application has saved
-            // the message's effect and watermark.
-            return Err(Error::invalid(
-                "watermark",
-                "it needs Acknowledge::Processed",
-            ));
-        }
-        if !(1..=OUTSTANDING_MAX).contains(&settings.max_outstanding) {
-            return Err(Error::invalid(
-                "max_outstanding",
-                format!("it must be 1 to {OUTSTANDING_MAX}"),
-            ));
-        }
-        if settings.response_timeout.as_millis() == 0 {
-            return Err(Error::invalid(
-                "response_timeout",
-                "it must be at least 1 ms",
-            ));
-        }
+        let mut settings = self.checked_settings()?;
         let store = self.store.map(StoreWriter::new);
         let mut snapshot = match &store {
             Some(store) => store.load().await.map_err(Error::store)?,
@@ -260,7 +244,6 @@ impl Builder {
         let reading = Arc::new(Reading {
             has_reader: (settings.acknowledge == Acknowledge::Processed).into(),
             has_dropped: snapshot.has_passed_messages.into(),
-            ..Reading::default()
         });
         let restored_state = snapshot.state.clone();
         let dialer = Dialer::new(self.get_url, self.tls, &settings, snapshot.client_id);
@@ -293,6 +276,37 @@ impl Builder {
             is_resumed,
             restored_state,
         })
+    }
+
+    /// Returns the settings with their defaults filled in, or an error if one is invalid.
+    fn checked_settings(&self) -> Result<Settings, Error> {
+        let mut settings = self.settings.clone();
+        settings.acknowledge = match self.acknowledge {
+            Some(acknowledge) => acknowledge,
+            None if self.store.is_some() => Acknowledge::Next,
+            None => Acknowledge::Received,
+        };
+        if settings.uses_watermark && settings.acknowledge != Acknowledge::Processed {
+            // Otherwise a message could be acknowledged before the application has saved
+            // the message's effect and watermark.
+            return Err(Error::invalid(
+                "watermark",
+                "it needs Acknowledge::Processed",
+            ));
+        }
+        if !(1..=OUTSTANDING_MAX).contains(&settings.max_outstanding) {
+            return Err(Error::invalid(
+                "max_outstanding",
+                format!("it must be 1 to {OUTSTANDING_MAX}"),
+            ));
+        }
+        if settings.response_timeout.as_millis() == 0 {
+            return Err(Error::invalid(
+                "response_timeout",
+                "it must be at least 1 ms",
+            ));
+        }
+        Ok(settings)
     }
 }
 

@@ -14,7 +14,6 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use crate::command::{Ack, AckIdSource, Command, Reading, Received, UnreadBytes};
 use crate::content::{Content, group_name};
 use crate::error::Error;
-use crate::event::warn_of_earlier_loss;
 use crate::handle::{DropNotifier, Handle, PendingAck, UNASSIGNED};
 use crate::message::Message;
 use crate::presence::Presence;
@@ -98,7 +97,8 @@ impl Client {
         self.handle.request(request, None).await
     }
 
-    /// Leaves a group.
+    /// Leaves a group. If the last [gap](crate::Event::Gap) of the group had an error, the session is out of the group
+    /// already. The call then only keeps later sessions from joining it, and sends no request.
     ///
     /// # Errors
     /// Fails as [`Client::join`] does.
@@ -309,7 +309,7 @@ impl Client {
 
     /// Waits for the next message. Each message goes to one caller. Cancel safe.
     ///
-    /// With [`Acknowledge::Received`], a client that has subscribed or watches a group need not read messages.
+    /// Without [`Acknowledge::Processed`], a client that has subscribed or watches a group need not read messages.
     /// It keeps up to [`Builder::backlog_bytes_max`](crate::Builder::backlog_bytes_max) for a first read.
     ///
     /// # Errors
@@ -318,8 +318,12 @@ impl Client {
     /// Fails with the reason why the client has stopped. If the client has stopped because of a failure, the
     /// messages that it had already received are returned before the error.
     pub async fn next_message(&self) -> Result<Message, Error> {
-        self.reading.has_reader.store(true, Ordering::SeqCst);
-        warn_of_earlier_loss(&self.reading);
+        let acknowledge = self.handle.settings.acknowledge;
+        let had_reader = self.reading.has_reader.swap(true, Ordering::SeqCst);
+        // The first read wakes the driver, which may have a gap that has waited for a reader.
+        if !had_reader || acknowledge == Acknowledge::Next {
+            self.handle.send(Command::Read);
+        }
         if self.reading.has_dropped.swap(false, Ordering::Relaxed) {
             return Err(Error::MessagesDropped);
         }
@@ -328,9 +332,11 @@ impl Client {
             return Err(Error::Closed);
         }
         let (received, _) = entry.ok_or_else(|| self.handle.stop_error())?;
-        if self.handle.settings.acknowledge == Acknowledge::Received {
-            self.handle
-                .send(Command::Processed(received.watermark.clone(), None));
+        let watermark = || received.watermark.clone();
+        match acknowledge {
+            Acknowledge::Received => self.handle.send(Command::Processed(watermark(), None)),
+            Acknowledge::Next => self.handle.send(Command::Taken(watermark())),
+            Acknowledge::Processed => {}
         }
         Ok(Message {
             received,

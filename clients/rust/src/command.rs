@@ -44,6 +44,10 @@ pub(crate) enum Command {
     /// Marks a message as processed. The bytes, if any, are the application's own state after processing the
     /// message, which is to be saved in the client's store.
     Processed(Watermark, Option<Bytes>),
+    /// Says that the application asks for a message, and so is done with the one that it has taken last.
+    Read,
+    /// Says that the application has taken a message, with `Acknowledge::Next`.
+    Taken(Watermark),
     /// Replies once all messages before the one with this watermark are processed. A transaction waits for
     /// this before it acknowledges that message.
     AwaitTurn(Watermark, Reply<()>),
@@ -131,9 +135,19 @@ pub(crate) struct Received {
     pub watermark: Watermark,
     /// The message's position (`EPOCH.REVISION.PART`), if its group keeps history.
     pub position: Option<String>,
+    /// See `Message::is_possible_repeat`.
+    pub is_possible_repeat: bool,
 }
 
 impl Received {
+    /// Returns the group that the message was sent to, or `None` for a direct message.
+    pub fn group(&self) -> Option<&GroupName> {
+        match &self.message.sender {
+            wire::Sender::Group { group, .. } => Some(group),
+            wire::Sender::Server => None,
+        }
+    }
+
     /// Returns the size with which the message counts against `backlog_bytes_max`, in bytes. The extra 1 KiB
     /// makes the default limit about 30,000 small messages, like the gateway's outbox.
     pub fn backlog_bytes(&self) -> usize {
@@ -148,8 +162,6 @@ pub(crate) struct Reading {
     pub has_reader: AtomicBool,
     /// True if the next read must report that messages are gone.
     pub has_dropped: AtomicBool,
-    /// True if a session was lost, and the warning has not been logged yet. The warning waits for `has_reader`.
-    pub has_unreported_loss: AtomicBool,
 }
 
 /// A guard that adds a message's size to the total of unread messages, and subtracts it on drop.

@@ -27,6 +27,8 @@
 //!
 //! # Guarantees
 //!
+//! The application gets each message that was meant for it, or an [`Event::Gap`] before any later message.
+//!
 //! Within one session:
 //!
 //! * A request is executed at most once, and is resent in its original order until it has an outcome. With a

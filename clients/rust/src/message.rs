@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_common::wire::{MESSAGE_ID_KEY, Metadata, Payload, PayloadKind, Sender, StreamPart};
+use oncewire_common::wire::{
+    GroupName, MESSAGE_ID_KEY, Metadata, Payload, PayloadKind, Sender, StreamPart,
+};
 
 use crate::command::{Command, Received};
 use crate::handle::Handle;
@@ -22,10 +24,7 @@ impl Message {
     /// Returns the group that the message was sent to, or `None` if the application's server has sent the
     /// message to a connection, a user or everybody.
     pub fn group(&self) -> Option<&str> {
-        match &self.received.message.sender {
-            Sender::Group { group, .. } => Some(group.as_str()),
-            Sender::Server => None,
-        }
+        self.received.group().map(GroupName::as_str)
     }
 
     /// Returns the publisher's user id, if it has one.
@@ -93,6 +92,12 @@ impl Message {
     /// Returns the message's watermark: the ids of its client and its session, and its sequence id in that session.
     pub fn watermark(&self) -> &Watermark {
         &self.received.watermark
+    }
+
+    /// Returns true if an earlier process with [`Acknowledge::Next`](crate::Acknowledge::Next) may have taken this
+    /// message too. With another setting, the client does not track that.
+    pub fn is_possible_repeat(&self) -> bool {
+        self.received.is_possible_repeat
     }
 
     /// Returns the frame that carried the message, for tools that pass it on unchanged.

@@ -22,6 +22,10 @@ pub enum Acknowledge {
     /// that is being processed, and repeat those that were returned since the last write to the store.
     #[default]
     Received,
+    /// When the application asks for the next message, or calls [`Message::processed`](crate::Message::processed).
+    /// This suits one loop that handles one message at a time. With a store, the next process gets the message at
+    /// which this one has ended, [marked](crate::Message::is_possible_repeat) as a possible repeat.
+    Next,
     /// When the application calls [`Message::processed`](crate::Message::processed), or commits a transaction
     /// that has the message as its input.
     Processed,

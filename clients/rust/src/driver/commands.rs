@@ -1,7 +1,7 @@
 //! Carries out the application's commands.
 
 use oncewire_common::client::{INPUT_ACK_ID_BASE, Input};
-use oncewire_common::wire::{AckId, Upstream};
+use oncewire_common::wire::{AckId, GroupName, Upstream};
 
 use super::session::{Effect, Origin};
 use super::{Driver, Stop};
@@ -28,6 +28,8 @@ impl Driver {
             Command::Processed(message, state) => {
                 self.inbox.mark_processed(session, &message, state);
             }
+            Command::Read => self.inbox.set_taken(session, None),
+            Command::Taken(message) => self.inbox.set_taken(session, Some(message)),
             Command::AwaitTurn(message, reply) => self.inbox.await_turn(session, &message, reply),
             Command::Invoke {
                 id,
@@ -64,6 +66,8 @@ impl Driver {
                 should_keep_session,
                 reply,
             } => {
+                // All earlier messages are processed, and the application has taken no later one.
+                self.last_delivered = self.inbox.taken_sequence_id(session);
                 self.stop = Some(Stop {
                     reason: Error::Closed,
                     should_keep_session,
@@ -91,6 +95,12 @@ impl Driver {
             capacity,
             reply,
         } = submission;
+        if let Upstream::LeaveGroup { group, .. } = &request
+            && matches!(source, AckIdSource::Counter)
+            && self.leave_without_request(group)
+        {
+            return self.session.reply(reply, Ok(Ack::default()));
+        }
         let ack_id = match self.choose_ack_id(&source) {
             Ok(ack_id) => ack_id,
             Err(error) => return self.session.reply(reply, Err(error)),
@@ -113,6 +123,18 @@ impl Driver {
         };
         self.session.submit_as(ack_id, is_chosen, request, origin);
         self.session.outstanding[&ack_id].has_state = has_state;
+    }
+
+    /// Forgets a group if the session is out of it already, and then returns true. The gateway would refuse the
+    /// request of a session that has no permission for the group.
+    fn leave_without_request(&mut self, group: &GroupName) -> bool {
+        if !self.groups.is_out(group) || self.session.is_joining_or_leaving(group) {
+            return false;
+        }
+        self.groups.forget(&self.session, group);
+        self.watchers.on_left(group);
+        self.session.is_dirty = true;
+        true
     }
 
     /// Returns the ack id for a new request. Fails if that id is outstanding, or if the request is a
@@ -142,6 +164,9 @@ impl Driver {
         self.invocations.remove_dropped(&mut self.session);
         self.workers.remove_dropped(&mut self.session);
         for group in self.watchers.remove_dropped() {
+            if self.leave_without_request(&group) {
+                continue;
+            }
             let leave = Upstream::LeaveGroup {
                 group,
                 ack_id: None,

@@ -1,11 +1,11 @@
 //! Hands messages to the application, and tracks the sequence id up to which all of them are processed.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use oncewire_common::wire::SequenceId;
+use oncewire_common::wire::{GroupName, SequenceId};
 use tokio::sync::mpsc;
 
 use super::session::Session;
@@ -23,6 +23,8 @@ const LEFTOVERS_MAX: usize = 30_000;
 /// A received message that can't be acknowledged yet, because it or an earlier message is unprocessed.
 struct InboxEntry {
     watermark: Watermark,
+    /// `None` for a direct message.
+    group: Option<GroupName>,
     /// The size with which the message counts against `backlog_bytes_max`.
     bytes: usize,
     is_processed: bool,
@@ -31,6 +33,24 @@ struct InboxEntry {
     state: Option<Bytes>,
     /// Wakes the transaction that has this message as its input, once all earlier messages are processed.
     waiter: Option<Reply<()>>,
+}
+
+/// The groups of the messages that the application has yet to process, and so would miss if its process ended now.
+#[derive(Default)]
+pub(super) struct Unprocessed<'a> {
+    /// Those of the current session. The next process misses these messages only if it can't resume.
+    pub current: BTreeSet<&'a GroupName>,
+    /// Those of lost sessions. `None` stands for direct messages.
+    pub lost: BTreeSet<Option<&'a GroupName>>,
+    /// True if `lost` is incomplete.
+    pub has_untracked: bool,
+}
+
+impl Unprocessed<'_> {
+    /// Returns true if a lost session's messages of this group, or its direct messages, may be unprocessed.
+    pub fn has_lost(&self, group: Option<&GroupName>) -> bool {
+        self.has_untracked || self.lost.contains(&group)
+    }
 }
 
 pub(super) struct Inbox {
@@ -53,11 +73,13 @@ pub(super) struct Inbox {
     has_warned: bool,
     /// The unprocessed messages of lost sessions, called leftovers here. The gateway won't send
     /// them again, so they exist only in this process. They are tracked so that the client's store can tell
-    /// the next process that messages may be missing.
-    leftovers: HashSet<Watermark>,
+    /// the next process that messages may be missing. Each has its group, unless it is a direct message.
+    leftovers: HashMap<Watermark, Option<GroupName>>,
     /// True if another session was lost while there were more than `LEFTOVERS_MAX` leftovers. To bound the
     /// memory, those are no longer tracked.
     has_untracked_leftovers: bool,
+    /// With `Acknowledge::Next`, the message that the application is handling.
+    taken: Option<Watermark>,
     /// The current session's messages up to and including this sequence id are all processed.
     pub processed: SequenceId,
     /// The application's own latest state, which is saved in the client's store.
@@ -84,16 +106,25 @@ impl Inbox {
             entries,
             entry_bytes: 0,
             has_warned: false,
-            leftovers: HashSet::new(),
+            leftovers: HashMap::new(),
             has_untracked_leftovers: false,
+            taken: None,
             processed,
             state,
         }
     }
 
-    /// Returns true if messages of a lost session may be unprocessed.
-    pub fn has_unprocessed_messages(&self) -> bool {
-        self.has_untracked_leftovers || !self.leftovers.is_empty()
+    pub fn unprocessed(&self) -> Unprocessed<'_> {
+        let entries = self.entries.iter().filter(|entry| !entry.is_processed);
+        Unprocessed {
+            current: entries.filter_map(|entry| entry.group.as_ref()).collect(),
+            lost: self.leftovers.values().map(Option::as_ref).collect(),
+            has_untracked: self.has_untracked_leftovers,
+        }
+    }
+
+    pub fn has_reader(&self) -> bool {
+        self.reading.has_reader.load(Ordering::SeqCst)
     }
 
     /// Returns true if a process that resumed the session now would miss messages that nobody has read.
@@ -117,7 +148,7 @@ impl Inbox {
     }
 
     fn is_unattended(&self) -> bool {
-        self.allows_unread && !self.reading.has_reader.load(Ordering::Relaxed)
+        self.allows_unread && !self.has_reader()
     }
 
     /// Acknowledges the messages of an application that has never read one, before they fill the gateway's
@@ -139,6 +170,7 @@ impl Inbox {
         let bytes = received.backlog_bytes();
         self.entries.push_back(InboxEntry {
             watermark: received.watermark.clone(),
+            group: received.group().cloned(),
             bytes,
             is_processed: false,
             state: None,
@@ -166,6 +198,21 @@ impl Inbox {
         session.notify(move || drop(messages.send((received, unread))));
     }
 
+    /// Returns the sequence id of this session's unacknowledged message that the application is handling, or 0.
+    pub fn taken_sequence_id(&self, session: &Session) -> SequenceId {
+        match &self.taken {
+            Some(message) if self.find(session, message).is_ok() => message.sequence_id,
+            _ => 0,
+        }
+    }
+
+    /// Notes which message the application is handling now, if any, and marks the previous one as processed.
+    pub fn set_taken(&mut self, session: &mut Session, message: Option<Watermark>) {
+        if let Some(previous) = std::mem::replace(&mut self.taken, message) {
+            self.mark_processed(session, &previous, None);
+        }
+    }
+
     /// Marks a message as processed, and schedules a sequence ack for all messages before the first one that
     /// is still unprocessed. If a transaction has that unprocessed message as its input and is waiting in
     /// `await_turn`, wakes the transaction.
@@ -180,7 +227,7 @@ impl Inbox {
         state: Option<Bytes>,
     ) {
         let Ok(index) = self.find(session, message) else {
-            if self.leftovers.remove(message) && self.leftovers.is_empty() {
+            if self.leftovers.remove(message).is_some() {
                 session.is_dirty = true;
             }
             if self.last_passed.take_if(|last| *last == *message).is_some() {
@@ -267,7 +314,8 @@ impl Inbox {
         }
         let unprocessed = self.entries.iter().filter(|entry| !entry.is_processed);
         for entry in unprocessed {
-            self.leftovers.insert(entry.watermark.clone());
+            self.leftovers
+                .insert(entry.watermark.clone(), entry.group.clone());
         }
     }
 

@@ -40,14 +40,14 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use oncewire_common::client::{Input, Outcome, Output};
-use oncewire_common::wire::{Upstream, encode_upstream};
+use oncewire_common::wire::{SequenceId, Upstream, encode_upstream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 use uuid::Uuid;
 
 use crate::command::{Capacity, Command, Reading, Received, Reply, UnreadBytes};
 use crate::error::Error;
-use crate::event::{Event, EventLog};
+use crate::event::Event;
 use crate::settings::{Acknowledge, Settings};
 use crate::socket::Dialer;
 use crate::terms::SharedTerms;
@@ -132,6 +132,11 @@ pub(crate) struct Driver {
     /// The application's requests that may or may not have been executed when the session was lost. They are
     /// collected here until `Event::SessionLost` reports them.
     unknown: Vec<Upstream>,
+    /// An earlier process may have taken the session's messages up to this sequence id.
+    last_repeat: SequenceId,
+    /// With `Acknowledge::Next`, this process may have taken the session's messages up to this sequence id, and not
+    /// have saved them as processed.
+    last_delivered: SequenceId,
     /// True if a message on the current socket was ignored because the inbox is full. All later ones must be
     /// ignored too, until a resume brings them again.
     is_ignoring_messages: bool,
@@ -170,7 +175,6 @@ impl Driver {
             snapshot.session,
             &snapshot.state_ack_ids,
             setup.on_event,
-            EventLog::new(Arc::clone(&setup.reading)),
             capacity_for,
         );
         session.is_dirty |= is_migrated;
@@ -188,7 +192,7 @@ impl Driver {
                 processed,
                 snapshot.state,
             ),
-            groups: Groups::restore(snapshot.groups, snapshot.epoch, has_foreign_watermark),
+            groups: Groups::restore(snapshot.groups, has_foreign_watermark),
             watchers: Watchers::new(snapshot.watched),
             invocations: Invocations::default(),
             streams: Streams::default(),
@@ -200,6 +204,8 @@ impl Driver {
             timer: Box::pin(tokio::time::sleep_until(Instant::now())),
             ready: Some(setup.ready),
             unknown: Vec::new(),
+            last_repeat: snapshot.last_repeat,
+            last_delivered: 0,
             is_ignoring_messages: false,
             has_raw_subscription: false,
             ping_frame: encode_upstream(
@@ -224,6 +230,7 @@ impl Driver {
             return;
         }
         self.foreign_watermark = text;
+        self.groups.has_direct_gap = true;
         self.session.is_dirty = true;
         let reason = "the watermark is from another store";
         self.connection.reason = reason.to_owned();
@@ -284,6 +291,10 @@ impl Driver {
         }
         if self.is_ignoring_messages && self.inbox.has_room_again() {
             self.reconnect("the client fetches the messages that it had no room for");
+        }
+        // A program that only publishes has missed nothing.
+        if self.inbox.has_reader() && self.session.protocol.can_send() {
+            self.groups.report_direct_gap(&mut self.session);
         }
         self.workers.fire_timers(&mut self.session);
         self.session.handle(Input::Timeout);
@@ -368,14 +379,16 @@ impl Driver {
             protocol: self.settings.protocol,
             session: self.session.saved_state(self.inbox.processed),
             predecessors: self.predecessors.stored(),
-            groups: self.groups.stored(self.inbox.has_unprocessed_messages()),
-            epoch: self.groups.epoch.clone(),
+            groups: self
+                .groups
+                .stored(&self.inbox.unprocessed(), self.inbox.processed),
             watched: self.watchers.stored(),
             jobs: self.workers.stored(),
             last_job: self.workers.last_job,
             state: self.inbox.state.clone(),
             state_ack_ids: self.session.state_ack_ids(),
             has_passed_messages: self.inbox.has_passed_messages(&self.session),
+            last_repeat: self.last_repeat.max(self.last_delivered),
         };
         effects.append(&mut self.session.effects);
         // Drop the frames for sockets that are gone. Otherwise they would pile up with each reconnect for as
@@ -505,9 +518,15 @@ impl Driver {
             }
         }
         self.session.outstanding.clear();
+        self.last_repeat = 0;
+        self.last_delivered = 0;
+        let is_consumer = self.settings.acknowledge == Acknowledge::Processed;
+        if is_consumer {
+            self.inbox.track_leftovers();
+        }
         self.inbox.on_session_lost(&mut self.session, reason);
         self.workers.on_session_lost();
-        if self.settings.acknowledge == Acknowledge::Processed {
+        if is_consumer {
             // A consumer's next process must learn that it has missed messages of these groups.
             self.groups.on_session_lost();
         } else {

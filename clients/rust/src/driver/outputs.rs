@@ -17,6 +17,7 @@ use super::session::{Effect, Origin, Outstanding};
 use crate::command::{Ack, Received};
 use crate::error::{ConnectError, Error};
 use crate::event::Event;
+use crate::settings::Acknowledge;
 use crate::socket::{Resume, SocketEvent};
 use crate::terms::OTHER_USER;
 use crate::watermark::Watermark;
@@ -72,6 +73,13 @@ impl Driver {
                 self.is_ignoring_messages = true;
                 received = ServerMessage::Unknown;
             }
+            // This must stay behind the ignored messages, and comes again with them.
+            ServerMessage::Control(Downstream::Removed { .. }) if self.is_ignoring_messages => {
+                received = ServerMessage::Unknown;
+            }
+            ServerMessage::Control(Downstream::Renewed { groups, .. }) => {
+                self.groups.on_renewed(&mut self.session, groups);
+            }
             ServerMessage::Control(Downstream::Connected {
                 connection_id,
                 reconnection_token,
@@ -81,8 +89,7 @@ impl Driver {
             }) => {
                 if self.session.protocol.connection_id() != Some(connection_id) {
                     let named = groups.as_deref().unwrap_or_default();
-                    self.groups
-                        .on_connected(&mut self.session, position.as_deref(), named);
+                    self.groups.on_connected(position.as_deref(), named);
                 }
                 token = reconnection_token.clone();
                 self.session.is_dirty = true;
@@ -185,6 +192,8 @@ impl Driver {
                         connection_id,
                         user_id,
                     });
+                    // An application needs the new session's id to have its server add the session again.
+                    self.groups.report_lost_groups(&mut self.session);
                     self.on_established(false);
                 }
                 Output::Recovered => {
@@ -299,6 +308,8 @@ impl Driver {
         self.streams.on_session_lost(session, &error);
         self.inbox.track_leftovers();
         self.inbox.on_session_lost(session, &error);
+        self.last_repeat = 0;
+        self.last_delivered = 0;
         self.groups.on_session_lost();
         self.watchers.on_session_lost();
         self.workers.on_session_lost();
@@ -363,11 +374,15 @@ impl Driver {
                     .accept(&mut self.session, group, sequence_id, &message);
             position = self.groups.position_of(&message);
         }
+        if matches!(message.sender, Sender::Server) {
+            self.groups.report_direct_gap(&mut self.session);
+        }
         let received = Received {
             message,
             frame,
             watermark: watermark.clone(),
             position,
+            is_possible_repeat: sequence_id <= self.last_repeat,
         };
         self.inbox.track(&mut self.session, &received);
         match delivery {
@@ -378,7 +393,13 @@ impl Driver {
             Some(delivery) => self
                 .workers
                 .on_delivery(&mut self.session, received, delivery),
-            None if is_for_application => return self.inbox.deliver(&mut self.session, received),
+            None if is_for_application => {
+                if self.settings.acknowledge == Acknowledge::Next {
+                    self.last_delivered = sequence_id;
+                    self.session.is_dirty = true;
+                }
+                return self.inbox.deliver(&mut self.session, received);
+            }
             None => {}
         }
         self.inbox
@@ -506,7 +527,7 @@ impl Driver {
         self.workers.update_credits(session);
     }
 
-    /// Handles the gateway's response to an invocation or to a request of a stream, or its notice to a worker.
+    /// Handles the gateway's response to an invocation or to a request of a stream, or one of its notices.
     fn on_response(&mut self, response: Downstream) {
         let session = &mut self.session;
         match response {
@@ -534,6 +555,9 @@ impl Driver {
             }
             Downstream::StreamClosed { stream_id, error } => {
                 self.streams.on_closed(session, &stream_id, error)
+            }
+            Downstream::Removed { groups, revision } => {
+                self.groups.on_removed(session, &groups, revision)
             }
             Downstream::Unsubscribed {
                 subscription,

@@ -95,7 +95,6 @@ impl Session {
         saved: SavedState,
         state_ack_ids: &BTreeSet<AckId>,
         on_event: Option<EventCallback>,
-        log: EventLog,
         mut capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
         // An outstanding request of the application holds permits from the limits on outstanding requests and
@@ -129,7 +128,7 @@ impl Session {
             effects: Vec::new(),
             is_dirty: false,
             on_event,
-            log,
+            log: EventLog::default(),
             started_at: Instant::now(),
         }
     }

@@ -11,7 +11,7 @@ use oncewire_common::wire::{
 use prost::Message as _;
 use uuid::Uuid;
 
-use super::groups::StoredGroup;
+use super::groups::{StoredGroup, StoredGroups};
 use crate::settings::Protocol;
 use crate::watermark::Watermark;
 
@@ -29,9 +29,7 @@ pub(crate) struct Snapshot {
     pub session: SavedState,
     /// The lost sessions whose tombstones the gateway has yet to forget, oldest first.
     pub(super) predecessors: Vec<Recovery>,
-    pub(super) groups: BTreeMap<GroupName, StoredGroup>,
-    /// The log's epoch in the latest session.
-    pub(super) epoch: Option<String>,
+    pub(super) groups: StoredGroups,
     /// All companion groups that the client has joined, or is joining, to keep a roster (`Client::watch`),
     /// and has not left yet. These names end in `!presence`, unlike those of the watched groups. They are
     /// saved so that the next process does not pass their presence messages to the application as ordinary
@@ -47,6 +45,8 @@ pub(crate) struct Snapshot {
     pub(super) state_ack_ids: BTreeSet<AckId>,
     /// True if messages that were acknowledged unread have been neither read nor reported as dropped.
     pub has_passed_messages: bool,
+    /// The session's messages up to this sequence id are possible repeats.
+    pub(super) last_repeat: u64,
 }
 
 /// The protobuf form of a `Snapshot`.
@@ -100,6 +100,12 @@ struct Stored {
     foreign_watermark: Option<String>,
     #[prost(string, optional, tag = 20)]
     epoch: Option<String>,
+    #[prost(bool, tag = 21)]
+    has_direct_gap: bool,
+    #[prost(uint64, tag = 22)]
+    removal_revision: u64,
+    #[prost(uint64, tag = 23)]
+    last_repeat: u64,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
@@ -192,6 +198,7 @@ impl Snapshot {
                 .collect(),
             groups: self
                 .groups
+                .by_name
                 .into_iter()
                 .map(|(name, group)| (name.to_string(), group))
                 .collect(),
@@ -202,6 +209,9 @@ impl Snapshot {
             jobs: self.jobs,
             last_job: self.last_job,
             has_passed_messages: self.has_passed_messages,
+            has_direct_gap: self.groups.has_direct_gap,
+            removal_revision: self.groups.removal_revision,
+            last_repeat: self.last_repeat,
             chosen_ack_ids: chosen_ack_ids.into_iter().collect(),
             overtaken_ack_ids: overtaken_ack_ids.into_iter().collect(),
             terms: terms.map(|terms| StoredTerms {
@@ -210,7 +220,7 @@ impl Snapshot {
             }),
             client_id: self.client_id.into(),
             foreign_watermark: self.foreign_watermark,
-            epoch: self.epoch,
+            epoch: self.groups.epoch,
             version: FORMAT_VERSION,
         };
         stored.encode_to_vec()
@@ -251,14 +261,18 @@ impl Snapshot {
         Some(Self {
             client_id: Uuid::from_slice(&stored.client_id).ok()?,
             foreign_watermark: stored.foreign_watermark,
-            epoch: stored.epoch,
             protocol,
             session,
-            groups: stored
-                .groups
-                .into_iter()
-                .map(group)
-                .collect::<Option<_>>()?,
+            groups: StoredGroups {
+                by_name: stored
+                    .groups
+                    .into_iter()
+                    .map(group)
+                    .collect::<Option<_>>()?,
+                epoch: stored.epoch,
+                has_direct_gap: stored.has_direct_gap,
+                removal_revision: stored.removal_revision,
+            },
             watched: stored
                 .watched
                 .iter()
@@ -270,6 +284,7 @@ impl Snapshot {
             state: stored.state,
             state_ack_ids: stored.state_ack_ids.into_iter().collect(),
             has_passed_messages: stored.has_passed_messages,
+            last_repeat: stored.last_repeat,
         })
     }
 }
@@ -293,7 +308,6 @@ mod tests {
         Snapshot {
             client_id: Uuid::from_bytes(*b"0123456789abcdef"),
             foreign_watermark: Some("f".into()),
-            epoch: Some("e".into()),
             protocol,
             predecessors: vec![recovery.clone()],
             session: SavedState {
@@ -308,13 +322,18 @@ mod tests {
                     message_bytes_max: Some(1000),
                 }),
             },
-            groups: [(group.clone(), StoredGroup::default())].into(),
+            groups: StoredGroups {
+                by_name: [(group.clone(), StoredGroup::default())].into(),
+                epoch: Some("e".into()),
+                ..StoredGroups::default()
+            },
             watched: vec![group],
             jobs: [("delivery".into(), "subscription".into())].into(),
             last_job: 43,
             state: Some("state".into()),
             state_ack_ids: [6].into(),
             has_passed_messages: true,
+            last_repeat: 0,
         }
     }
 

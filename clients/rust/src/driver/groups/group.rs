@@ -45,6 +45,10 @@ pub(super) struct Group {
     pub is_joined: bool,
     /// True if the latest session's token or `connect` handler names the group.
     pub is_named: bool,
+    /// True if the session is in the group for neither reason, so the server must have added it. No rejoin follows.
+    pub is_added: bool,
+    /// True from a gap with an error until something shows that the session is in the group again.
+    pub is_out: bool,
     /// The metadata of the last successful join, which a rejoin repeats.
     pub metadata: BTreeMap<String, String>,
     /// The `rewoundAfter` of the last rewind that the application has asked for in this session, or 0. That rewind
@@ -56,9 +60,17 @@ pub(super) struct Group {
 }
 
 impl Group {
-    /// Returns true if the session is in the group, or a rejoin is to put it there.
+    /// Returns true if a new session is to be in the group, by a rejoin.
     pub fn is_member(&self) -> bool {
         self.is_joined || self.is_named
+    }
+
+    /// Notes that the session is in the group. Returns true if that is news.
+    pub fn on_seen(&mut self) -> bool {
+        let was_known = !self.is_out && (self.is_member() || self.is_added);
+        self.is_out = false;
+        self.is_added = !self.is_member();
+        !was_known
     }
 
     pub fn is_rejoining(&self) -> bool {
@@ -101,6 +113,7 @@ impl Group {
             return;
         }
         let is_complete = ack.rewind.is_some_and(|rewind| rewind.is_complete);
+        self.is_out = false;
         self.has_gap |= !is_complete || self.place.is_none();
         self.state = State::Reading {
             after: after.unwrap_or_default(),
@@ -136,6 +149,8 @@ impl Group {
             metadata: self.metadata.clone(),
             asked_after: self.asked_after,
             has_gap: self.has_gap,
+            is_added: self.is_added,
+            is_out: self.is_out,
         }
     }
 
@@ -152,6 +167,8 @@ impl Group {
             metadata: stored.metadata,
             asked_after: stored.asked_after,
             has_gap: stored.has_gap,
+            is_added: stored.is_added,
+            is_out: stored.is_out,
         }
     }
 }
@@ -172,4 +189,8 @@ pub(in crate::driver) struct StoredGroup {
     asked_after: u64,
     #[prost(bool, tag = 6)]
     pub(super) has_gap: bool,
+    #[prost(bool, tag = 7)]
+    pub(super) is_added: bool,
+    #[prost(bool, tag = 8)]
+    is_out: bool,
 }

@@ -1,5 +1,6 @@
 //! The groups that the application has joined or that the session's token names. After a session is lost, the next
-//! one continues each group at its place, by a join of its own (a rejoin).
+//! one continues each group at its place, by a join of its own (a rejoin). The groups that the server has added the session
+//! to are tracked too, but only to report their gaps.
 //!
 //! Places are kept only in memory. If they were saved, then after a crash they could lag behind the messages that
 //! the application has already processed, and a rewind from there would repeat those. So a process continues only
@@ -18,6 +19,7 @@ use oncewire_common::wire::{
     ErrorName, GroupName, Message, Metadata, PositionFields, SequenceId, Upstream,
 };
 
+use super::inbox::Unprocessed;
 use super::session::{Origin, Session};
 use crate::command::Ack;
 use crate::error::Error;
@@ -31,12 +33,32 @@ const REJOINS_MAX: usize = 8;
 /// The maximum number of lost or left groups that a session remembers, to report a gap when it is in one of them again.
 const LOST_GROUPS_MAX: usize = 1000;
 
+const NOT_NAMED: &str = "the new session's token does not name the group";
+const REMOVED: &str = "the server has removed the session from the group";
+
+/// What the client's store keeps of `Groups`.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct StoredGroups {
+    pub by_name: BTreeMap<GroupName, StoredGroup>,
+    /// The log's epoch in the latest session.
+    pub epoch: Option<String>,
+    pub has_direct_gap: bool,
+    /// The revision of the session's last `removed` frame, or 0 if the next process must handle such frames again.
+    pub removal_revision: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Groups {
     /// The session's groups, those that the application is joining, and those that are kept after a leave or a loss.
     groups: BTreeMap<GroupName, Group>,
     /// The log's epoch. A new epoch ends all sessions, so this holds for all messages of the current one.
-    pub epoch: Option<String>,
+    epoch: Option<String>,
+    /// True if the application has yet to be told that direct messages may be missing.
+    pub has_direct_gap: bool,
+    /// The revision of the session's last `removed` frame, or 0. A resume can repeat such frames.
+    removal_revision: u64,
+    /// The sequence id of the last message before that frame.
+    removal_after: SequenceId,
     /// True if the application's watermark is from another store, so that each group starts with a gap.
     has_foreign_watermark: bool,
     /// The groups whose leaves were answered on this socket since its last message. Holds the latest `LOST_GROUPS_MAX`.
@@ -44,36 +66,78 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    /// `stored` and `epoch` are what an earlier process has saved, if anything.
-    pub fn restore(
-        stored: BTreeMap<GroupName, StoredGroup>,
-        epoch: Option<String>,
-        has_foreign_watermark: bool,
-    ) -> Self {
+    /// `stored` is what an earlier process has saved, if anything.
+    pub fn restore(stored: StoredGroups, has_foreign_watermark: bool) -> Self {
         let mut groups = BTreeMap::new();
-        for (name, stored) in stored {
+        for (name, stored) in stored.by_name {
             let mut group = Group::restore(stored);
             group.has_gap |= has_foreign_watermark;
             groups.insert(name, group);
         }
         Self {
             groups,
-            epoch,
+            epoch: stored.epoch,
+            has_direct_gap: stored.has_direct_gap,
+            removal_revision: stored.removal_revision,
             has_foreign_watermark,
-            recently_left: VecDeque::new(),
+            ..Self::default()
         }
     }
 
-    /// Returns the groups to save in the client's store. `has_unprocessed_messages` is true if the application has
-    /// yet to process messages of a lost session. A crash would lose those, so the next process must report a gap.
-    pub fn stored(&self, has_unprocessed_messages: bool) -> BTreeMap<GroupName, StoredGroup> {
-        let mut groups = BTreeMap::new();
+    /// Returns what to save in the client's store. The session's messages up to `processed` won't come again.
+    ///
+    /// The next process must report a gap for the `unprocessed` messages that it can't get, even in a group that the
+    /// application has left.
+    pub fn stored(&self, unprocessed: &Unprocessed, processed: SequenceId) -> StoredGroups {
+        let mut by_name = BTreeMap::new();
         for (name, group) in &self.groups {
-            let mut stored = group.to_stored();
-            stored.has_gap |= has_unprocessed_messages && group.is_member();
-            groups.insert(name.clone(), stored);
+            by_name.insert(name.clone(), group.to_stored());
         }
-        groups
+        for name in unprocessed
+            .lost
+            .iter()
+            .flatten()
+            .chain(&unprocessed.current)
+        {
+            by_name
+                .entry((*name).clone())
+                .or_insert_with(|| Group::default().to_stored());
+        }
+        for (name, stored) in &mut by_name {
+            stored.has_gap |= unprocessed.has_lost(Some(name));
+            // Like a group that the server has added, a left one then has a gap if the session is lost.
+            let is_member = self.groups.get(name).is_some_and(Group::is_member);
+            stored.is_added |= !is_member && unprocessed.current.contains(name);
+        }
+        // If messages from before a removal come again, then so must its gap.
+        let is_removal_done = processed >= self.removal_after;
+        StoredGroups {
+            by_name,
+            epoch: self.epoch.clone(),
+            has_direct_gap: self.has_direct_gap || unprocessed.has_lost(None),
+            removal_revision: if is_removal_done {
+                self.removal_revision
+            } else {
+                0
+            },
+        }
+    }
+
+    /// Returns true if the client has reported that the session is out of the group, and has seen no sign of a return.
+    pub fn is_out(&self, name: &GroupName) -> bool {
+        self.groups.get(name).is_some_and(|group| group.is_out)
+    }
+
+    /// Reports that direct messages may be missing, if that is due.
+    pub fn report_direct_gap(&mut self, session: &mut Session) {
+        if self.has_direct_gap {
+            self.has_direct_gap = false;
+            session.is_dirty = true;
+            session.emit(Event::Gap {
+                group: None,
+                error: None,
+            });
+        }
     }
 
     /// Starts to track a group when its join is submitted. That can't wait for the ack, because after a resume the
@@ -83,16 +147,12 @@ impl Groups {
     }
 
     /// Handles the first `connected` message of a session, which starts in the groups `named`.
-    pub fn on_connected(
-        &mut self,
-        session: &mut Session,
-        fields: Option<&PositionFields>,
-        named: &[GroupName],
-    ) {
+    pub fn on_connected(&mut self, fields: Option<&PositionFields>, named: &[GroupName]) {
         let opened = fields.and_then(|fields| Place::of_position(&fields.position));
         self.epoch = opened.as_ref().map(|opened| opened.epoch.clone());
         for group in self.groups.values_mut() {
             group.is_named = false;
+            group.is_added = false;
             if let Some(opened) = &opened {
                 // An older copy of the log has been put back, and will use these revisions for other messages.
                 group.place.take_if(|place| place.has_reached(opened));
@@ -103,6 +163,7 @@ impl Groups {
         for name in named {
             let group = self.entry(name);
             group.is_named = true;
+            group.is_out = false;
             // Without a place or metadata, a rejoin would have nothing to restore.
             if group.place.is_none() && !group.is_joined {
                 group.has_gap |= group.state == State::Behind;
@@ -110,21 +171,62 @@ impl Groups {
                 group.place.clone_from(&first_place);
             }
         }
+    }
+
+    /// Reports the lost session's groups that the new session is not in, and won't rejoin.
+    pub fn report_lost_groups(&mut self, session: &mut Session) {
         let mut lost_count = 0;
         self.groups.retain(|name, group| {
             if group.is_member() || session.is_joining_or_leaving(name) {
                 return true;
             }
             if group.state == State::Behind {
-                report_gap(session, name, Some(not_named_error()));
+                report_gap(session, name, Some(out_error(NOT_NAMED)));
                 *group = Group {
                     has_gap: true,
+                    is_out: true,
                     ..Group::default()
                 };
             }
             lost_count += usize::from(group.has_gap);
             group.has_gap && lost_count <= LOST_GROUPS_MAX
         });
+    }
+
+    /// Handles the groups that a resumed session is in. A missing one proves nothing yet: its last messages and its
+    /// `removed` frame follow.
+    pub fn on_renewed(&mut self, session: &mut Session, names: &[GroupName]) {
+        for name in names {
+            session.is_dirty |= self.entry(name).on_seen();
+        }
+    }
+
+    /// Handles a `removed` frame. A group that the application has joined stays a member for the next session.
+    pub fn on_removed(&mut self, session: &mut Session, names: &[GroupName], revision: u64) {
+        if revision <= self.removal_revision {
+            return;
+        }
+        let largest = session.protocol.largest_sequence_id();
+        self.removal_revision = revision;
+        self.removal_after = largest;
+        session.is_dirty = true;
+        let lost = self.groups.values().filter(|group| group.is_out);
+        let mut lost_count = lost.count();
+        for name in names {
+            report_gap(session, name, Some(out_error(REMOVED)));
+            let group = self.entry(name);
+            lost_count += usize::from(!group.is_out);
+            group.is_added = false;
+            group.is_out = true;
+            group.has_gap = true;
+            // A rejoin would undo the removal.
+            if group.state == State::Behind {
+                group.state = State::Reading { after: largest };
+            }
+            if lost_count > LOST_GROUPS_MAX && !group.is_member() {
+                self.forget(session, name);
+            }
+        }
     }
 
     /// Returns true if a received message goes to the application, and then advances its group's place.
@@ -137,12 +239,11 @@ impl Groups {
     ) -> bool {
         self.recently_left.clear();
         let place = self.place_of(message);
-        let Some(group) = self.groups.get_mut(name) else {
-            return true;
-        };
+        let group = self.entry(name);
         if group.drops(sequence_id) {
             return false;
         }
+        session.is_dirty |= group.on_seen();
         // After a resume, a message can overtake the ack of the join that brings a lost group back.
         report_pending_gap(session, name, group);
         let Some(place) = place.filter(|_| sequence_id > group.asked_after) else {
@@ -181,7 +282,7 @@ impl Groups {
             Err(error) => {
                 if !group.is_member() && group.state == State::Behind {
                     self.lose(session, name, error.clone());
-                } else if !group.is_member() && !group.has_gap {
+                } else if !group.is_member() && !group.is_added && !group.has_gap {
                     self.forget(session, name);
                 }
                 return self.catch_up(session);
@@ -205,6 +306,7 @@ impl Groups {
             group.place = Some(position);
         }
         group.is_joined = true;
+        group.on_seen();
         group.metadata = metadata
             .iter()
             .map(|(key, value)| (key.into(), value.into()))
@@ -259,15 +361,21 @@ impl Groups {
     }
 
     /// Marks each group for a rejoin. That continues after the last message received, not the last one processed,
-    /// because messages that were received stay in memory, and still reach the application.
+    /// because messages that were received stay in memory, and still reach the application. A group that the server has
+    /// added gets its rejoin only if the next session's token names it.
     pub fn on_session_lost(&mut self) {
+        self.has_direct_gap = true;
+        self.removal_revision = 0;
+        self.removal_after = 0;
         for group in self.groups.values_mut() {
-            if group.is_member() {
+            if group.is_member() || group.is_added {
+                group.is_out = false;
                 group.state = State::Behind;
                 group.asked_after = 0;
             } else {
                 *group = Group {
                     has_gap: group.has_gap,
+                    is_out: group.is_out,
                     ..Group::default()
                 };
             }
@@ -322,7 +430,7 @@ impl Groups {
         for (name, group) in self
             .groups
             .iter_mut()
-            .filter(|(_, group)| group.is_member())
+            .filter(|(_, group)| (group.is_member() || group.is_added) && !group.is_out)
         {
             match group.state {
                 State::Reading { .. } => report_pending_gap(session, name, group),
@@ -342,13 +450,15 @@ impl Groups {
     /// Reports that the client is out of a group against the application's will, and remembers the gap for its return.
     fn lose(&mut self, session: &mut Session, name: &GroupName, error: Error) {
         self.forget(session, name);
-        self.entry(name).has_gap = true;
+        let group = self.entry(name);
+        group.has_gap = true;
+        group.is_out = true;
         report_gap(session, name, Some(error));
     }
 
     /// Ends the membership of a group. Its entry stays if another join needs it, or if this session has rejoined the group
     /// or has yet to. The messages from before a rejoin's rewind must still be dropped, and a restart can bring them again.
-    fn forget(&mut self, session: &Session, name: &GroupName) {
+    pub fn forget(&mut self, session: &Session, name: &GroupName) {
         let Some(old) = self.groups.remove(name) else {
             return;
         };
@@ -394,14 +504,15 @@ fn report_pending_gap(session: &mut Session, name: &GroupName, group: &mut Group
 }
 
 fn report_gap(session: &mut Session, name: &GroupName, error: Option<Error>) {
-    let group = name.clone();
+    let group = Some(name.clone());
     session.emit(Event::Gap { group, error });
 }
 
-fn not_named_error() -> Error {
+/// Returns the error of a gap for which the gateway has sent none.
+fn out_error(message: &str) -> Error {
     Error::Refused {
         name: ErrorName::Forbidden,
-        message: "the new session's token does not name the group".to_owned(),
+        message: message.to_owned(),
         position: None,
     }
 }

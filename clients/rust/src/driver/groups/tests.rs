@@ -1,7 +1,7 @@
 //! Rejoins and repeats, with the gateway's answers given by hand.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 
 use oncewire_common::client::{Input, Output, SavedState};
 use oncewire_common::wire::{
@@ -9,7 +9,6 @@ use oncewire_common::wire::{
 };
 
 use super::*;
-use crate::event::EventLog;
 use crate::settings::Settings;
 
 fn name() -> GroupName {
@@ -68,7 +67,6 @@ impl Fixture {
             SavedState::default(),
             &BTreeSet::new(),
             Some(on_event),
-            EventLog::new(Arc::default()),
             |_| None,
         );
         session.handle(Input::Start);
@@ -107,8 +105,8 @@ impl Fixture {
             position: position.into(),
             rewind: None,
         };
-        self.groups
-            .on_connected(&mut self.session, Some(&fields), named);
+        self.groups.on_connected(Some(&fields), named);
+        self.groups.report_lost_groups(&mut self.session);
         self.groups.catch_up(&mut self.session);
     }
 
@@ -129,8 +127,8 @@ impl Fixture {
     }
 
     fn restart(&mut self) {
-        let stored = self.groups.stored(false);
-        self.groups = Groups::restore(stored, self.groups.epoch.clone(), false);
+        let stored = self.groups.stored(&Unprocessed::default(), 0);
+        self.groups = Groups::restore(stored, false);
         self.resume();
     }
 
@@ -401,6 +399,35 @@ fn only_some_lost_groups_are_remembered() {
     fixture.replace_session();
     assert_eq!(fixture.gaps().len(), LOST_GROUPS_MAX + 1);
     assert_eq!(fixture.groups.groups.len(), LOST_GROUPS_MAX);
+}
+
+#[test]
+fn only_some_groups_that_the_server_has_removed_are_remembered() {
+    let names = (0..=LOST_GROUPS_MAX).map(|number| GroupName::new(&number.to_string()).unwrap());
+    let mut fixture = Fixture::new(&[]);
+    let session = &mut fixture.session;
+    fixture
+        .groups
+        .on_removed(session, &Vec::from_iter(names), 5);
+    assert_eq!(fixture.gaps().len(), LOST_GROUPS_MAX + 1);
+    assert_eq!(fixture.groups.groups.len(), LOST_GROUPS_MAX);
+}
+
+#[test]
+fn a_group_that_the_server_has_removed_is_rejoined_only_in_the_next_session() {
+    let mut fixture = Fixture::joined();
+    fixture.replace_session();
+    fixture.groups.on_socket_lost(&mut fixture.session);
+    fixture
+        .groups
+        .on_removed(&mut fixture.session, &[name()], 21);
+    fixture.resume();
+    assert!(fixture.session.outstanding.is_empty());
+    assert_eq!(fixture.gaps(), [Some(ErrorName::Forbidden)]);
+
+    fixture.replace_session();
+    fixture.answer(ack("e.22", 0, 0));
+    assert_eq!(fixture.gaps(), [None]);
 }
 
 #[test]

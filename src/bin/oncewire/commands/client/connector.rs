@@ -164,6 +164,14 @@ impl Notices {
                 self.is_connecting = false;
                 Some("resumed the session".to_owned())
             }
+            // A gap without a group needs a lost session, which ends the command with an error.
+            Event::Gap {
+                group: Some(group),
+                error,
+            } => Some(match error {
+                Some(error) => format!("no longer in {group}: {error}"),
+                None => format!("messages of {group} may be missing"),
+            }),
             Event::Retrying(error) if error.message != self.last_refusal => {
                 self.last_refusal.clone_from(&error.message);
                 Some(format!(

@@ -32,6 +32,9 @@ pub struct Start {
     pub outstanding_max: u32,
     #[serde(default)]
     pub is_consumer: bool,
+    /// True if a consumer leaves acknowledging to the client's default.
+    #[serde(default)]
+    pub is_plain: bool,
     pub watermark: Option<String>,
 }
 

@@ -24,7 +24,7 @@ use url::{Position, Url};
 
 use command::{Command, Request, Start};
 
-const FEATURES: [&str; 10] = [
+const FEATURES: [&str; 12] = [
     "protobuf",
     "noEcho",
     "leave",
@@ -35,6 +35,8 @@ const FEATURES: [&str; 10] = [
     "store",
     "endSession",
     "badRoutes",
+    "everyGap",
+    "serverGroups",
 ];
 /// The file with the id of the latest session. The client does not name a session that it resumes.
 const SESSION_FILE: &str = "connection-id";
@@ -117,8 +119,10 @@ impl Adapter {
         write(&json!({"event": "session", "connectionId": connection_id}));
         loop {
             let message = client.next_message().await?;
-            let mut event =
-                json!({"event": "message", "group": message.group(), "text": message.text()});
+            let mut event = json!({"event": "message", "text": message.text()});
+            if let Some(group) = message.group() {
+                event["group"] = group.into();
+            }
             if let Some(part) = message.stream() {
                 event["stream"] = part.stream_id.as_str().into();
                 event["isEnd"] = part.is_end.into();
@@ -129,6 +133,8 @@ impl Adapter {
             write(&event);
             if start.is_consumer {
                 self.processed.notified().await;
+            }
+            if !start.is_plain {
                 message.processed();
             }
         }
@@ -182,9 +188,11 @@ async fn connect(start: &Start) -> Result<Client, Error> {
     }
     if start.is_consumer {
         let store = FileStore::open("store").map_err(|error| Error::Store(Arc::new(error)))?;
+        builder = builder.store(store);
+    }
+    if start.is_consumer && !start.is_plain {
         let watermark = start.watermark.as_deref().map(str::parse::<Watermark>);
         builder = builder
-            .store(store)
             .acknowledge(Acknowledge::Processed)
             .watermark(watermark.transpose()?);
     }
@@ -216,8 +224,15 @@ fn on_event(event: Event) {
                 write(&json!({"event": "session", "connectionId": connection_id.as_str()}));
             }
         }
-        Event::Gap { group, error: None } => {
-            write(&json!({"event": "gap", "group": group.as_str()}))
+        Event::Gap { group, error } => {
+            let mut event = json!({"event": "gap"});
+            if let Some(group) = group {
+                event["group"] = group.as_str().into();
+            }
+            if let Some(error) = error {
+                event["error"] = error.to_string().into();
+            }
+            write(&event);
         }
         _ => {}
     }
