@@ -31,9 +31,6 @@ const LATE_FRAME = /^WebSocket is already in CLOSING or CLOSED state/;
 /** In a cluster the page repeats a request until it reaches the gateway that has a socket. The others answer 404. */
 const OTHER_GATEWAY = /^Failed to load resource: .* status of 404/;
 
-/** Some pages call `messages()` only for their groups, and so have no listener for `sessionLost`. */
-const LOST_SESSION = /^oncewire-client: the session is lost/;
-
 /** The browser that `tests/run --all` installs. */
 const HEADLESS_SHELL = "/usr/lib/chromium/chromium-headless-shell";
 
@@ -109,7 +106,6 @@ export class Browser {
       if (this.breaksConnections && BROKEN_CONNECTION.test(text)) return;
       const isProbe = message.location().url.includes("/client/hubs/");
       if (this.breaksConnections && isProbe && FAILED_PROBE.test(text)) return;
-      if (LOST_SESSION.test(text)) return;
       if (this.routesSockets && LATE_FRAME.test(text)) return;
       if (
         this.refusals.some((status) =>

@@ -181,7 +181,7 @@ test("a streamed answer survives a cut socket, a reload and a killed gateway", a
   await ada.waitForSelector("#chat-ask:enabled");
 });
 
-test("an answer that is lost with the gateway's memory is shown as interrupted", async (t) => {
+test("an answer that is lost with the gateway's memory is shown as interrupted, above a notice of the gap", async (t) => {
   const gateway = await DevGateway.start(t, { durability: "memory" });
   const browser = await Browser.launch(gateway, { breaksConnections: true });
   const ada = await enter(browser, gateway, "Ada", "lobby");
@@ -192,6 +192,12 @@ test("an answer that is lost with the gateway's memory is shown as interrupted",
   await ada.waitForSelector('.answer[data-state="interrupted"]');
   await ada.waitForSelector("#chat-ask:enabled");
   await members(ada, ["Ada"]);
+
+  await say(ada, "Back again");
+  await ada.waitForSelector(".answer + .gap ~ .mine");
+  assert.deepEqual(await ada.locator(".sayings .gap").allTextContents(), [
+    "Some messages may be missing here",
+  ]);
 });
 
 test("a reload keeps the user's name although its lock is still held", async (t) => {

@@ -285,6 +285,7 @@ export class ChatView {
       onAnswer: (answer) =>
         this.#currentRoom === room && this.#showAnswer(answer),
       onHistoryEnd: () => this.#currentRoom === room && this.#showHistoryEnd(),
+      onGap: () => this.#currentRoom === room && this.#showGap(),
       onMembers: (names) =>
         this.#currentRoom === room &&
         this.#members.replaceChildren(
@@ -427,6 +428,14 @@ export class ChatView {
 
   #showHistoryEnd(): void {
     this.#list.append(h("li", { class: "history-end" }, "You entered here"));
+    this.#scroll();
+  }
+
+  #showGap(): void {
+    // One notice is enough for gaps that have no message between them.
+    if (this.#list.lastElementChild?.className === "gap") return;
+    const notice = "Some messages may be missing here";
+    this.#list.append(h("li", { class: "gap" }, notice));
     this.#scroll();
   }
 

@@ -62,6 +62,8 @@ export interface RoomListener {
    * entered.
    */
   onHistoryEnd(): void;
+  /** Called where messages of the room may be missing. */
+  onGap(): void;
   onMembers(names: string[]): void;
   onSocket(isOpen: boolean): void;
 }
@@ -92,8 +94,12 @@ export class Room {
     });
     this.#client.on("connected", () => listener.onSocket(true));
     this.#client.on("disconnected", () => listener.onSocket(false));
-    this.#client.on("sessionLost", () => this.#interruptAnswers());
-    this.#client.on("gap", () => this.#interruptAnswers());
+    this.#client.on("gap", ({ group }) => {
+      // A gap without a group is about direct messages, and the chat has none.
+      if (group !== this.group) return;
+      this.#interruptAnswers();
+      listener.onGap();
+    });
     this.#client.on(
       "frame",
       ({ frame }) =>
@@ -172,8 +178,8 @@ export class Room {
   }
 
   /**
-   * The streams may have been lost with the session. If one continues, its next
-   * part corrects this.
+   * A stream may have ended during the gap. If one continues, its next part
+   * corrects this.
    */
   #interruptAnswers(): void {
     for (const answer of this.#answers.values()) {

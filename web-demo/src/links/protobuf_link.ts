@@ -61,8 +61,7 @@ export class ProtobufLink implements Link {
       trace({ kind: "closed", code }),
     );
     this.#client.on("frame", (event) => trace(toTrace(event)));
-    // The lab shows each new session, and counts the missing messages itself.
-    this.#client.on("sessionLost", () => {});
+    // The lab counts the missing messages itself.
     this.#client.on("gap", () => {});
     this.#client.on("error", reportUnlessOffline);
   }

@@ -11,9 +11,11 @@ import { type Answer, Attempt } from "./answer.js";
 export interface TranscriptSnapshot extends Snapshot {
   /** The answer of each of `messages` that is a stream. */
   readonly answers: ReadonlyMap<Entry, Answer>;
+  /** Also has the untrusted entries, because one of them can mark a gap. */
+  readonly all: readonly Entry[];
 }
 
-const EMPTY: TranscriptSnapshot = { ...LOADING, answers: new Map() };
+const EMPTY: TranscriptSnapshot = { ...LOADING, answers: new Map(), all: [] };
 
 export class Transcript {
   readonly #source: Source;
@@ -70,7 +72,7 @@ export class Transcript {
         answers.set(entry, answer);
       }
     }
-    const snapshot = { ...latest, messages, answers };
+    const snapshot = { ...latest, messages, answers, all: latest.messages };
     if (pending.length === 0) {
       this.#snapshot = snapshot;
       return;

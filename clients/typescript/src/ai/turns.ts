@@ -2,6 +2,7 @@
 import type { UIMessage } from "ai";
 
 import type { StreamText } from "../index.js";
+import type { Entry } from "../react/entries.js";
 import type { Answer } from "./answer.js";
 import type { TranscriptSnapshot } from "./transcript.js";
 
@@ -25,6 +26,11 @@ export type AnswerStatus =
 export type ChatMessage = UIMessage<{
   /** In a question, the id of the user who asked. */
   userId?: string;
+  /**
+   * True in the first new message after a gap: questions and answers may be
+   * missing before this message. Show a notice there.
+   */
+  gapBefore?: boolean;
   /** In an answer, how far the answer has come. */
   status?: AnswerStatus;
   /**
@@ -39,6 +45,8 @@ export type ChatMessage = UIMessage<{
   error?: string;
   [key: string]: unknown;
 }>;
+
+type ChatMetadata = NonNullable<ChatMessage["metadata"]>;
 
 /** What the server publishes to the group for a question. */
 export interface Question {
@@ -57,6 +65,8 @@ export interface Turn {
   /** Absent after a stale attempt, because the next one starts anew. */
   readonly answer?: Answer;
   readonly status: AnswerStatus;
+  /** True if turns may be missing before this one. */
+  readonly gapBefore: boolean;
 }
 
 /** The turns of a chat, oldest first. */
@@ -77,21 +87,25 @@ export const REPLACES = "oncewire.replaces";
  * yet.
  */
 export function toTurns(
-  { messages: entries, answers: answerOf, gapAfter }: TranscriptSnapshot,
+  { messages: entries, all, answers: answerOf, gapAfter }: TranscriptSnapshot,
   asked: Iterable<Question>,
   stopped: Iterable<string>,
 ): Turns {
   const order = new Order();
   const answers = new Map<string, Answer>();
   const stops = new Set(stopped);
+  /** The entry that began each turn, by the answer's id. */
+  const beginnings = new Map<string, Entry>();
   let questionsBeforeGap = 0;
   for (const entry of entries) {
     const { data, stream, key } = entry;
     if (stream) {
       answers.set(stream.id, answerOf.get(entry)!);
       order.addAnswer(stream.id);
+      if (!beginnings.has(stream.id)) beginnings.set(stream.id, entry);
     } else if (isQuestion(data.json)) {
       order.addQuestion(data.json);
+      beginnings.set(data.json.answerId, entry);
     } else if (data.json?.type === "stop") {
       stops.add(data.json.answerId);
     }
@@ -102,6 +116,9 @@ export function toTurns(
   const answerIds = [...order.questions.keys()];
   const askedBeforeGap = new Set(answerIds.slice(0, questionsBeforeGap));
   for (const question of asked) order.addQuestion(question);
+  const shownIds = [...order.places.values()];
+  const shownEntries = shownIds.map((answerId) => beginnings.get(answerId));
+  const afterGaps = firstAfterEachGap(all, new Set(shownEntries));
 
   const toTurn = (answerId: string): Turn => {
     const latest = answers.get(answerId);
@@ -113,12 +130,32 @@ export function toTurns(
     const stream = latest?.stream;
     const answer = stream?.error?.name === "Stale" ? undefined : latest;
     const question = order.questions.get(answerId);
-    return { answerId, question, stream, answer, status };
+    const gapBefore = afterGaps.has(beginnings.get(answerId));
+    return { answerId, question, stream, answer, status, gapBefore };
   };
   return {
-    shown: [...order.places.values()].map(toTurn),
+    shown: shownIds.map(toTurn),
     replaced: [...order.replaced].map(toTurn),
   };
+}
+
+/**
+ * Returns the first of `shown` after each gap. The entry that has `gapBefore`
+ * may be one that the chat hides, such as a Stop.
+ */
+function firstAfterEachGap(
+  entries: readonly Entry[],
+  shown: ReadonlySet<Entry | undefined>,
+): Set<Entry | undefined> {
+  const first = new Set<Entry>();
+  let isAfterGap = false;
+  for (const entry of entries) {
+    isAfterGap ||= entry.gapBefore;
+    if (!isAfterGap || !shown.has(entry)) continue;
+    first.add(entry);
+    isAfterGap = false;
+  }
+  return first;
 }
 
 /** Returns the user whose id an answer's id begins with. */
@@ -208,29 +245,26 @@ export function toMessages(
   const ids = new Set(turns.map(({ answerId }) => answerId));
   for (const turn of turns) {
     if (turn.question) {
+      const { gapBefore } = turn;
       const { message, userId } = turn.question;
       // A user chooses the id, and may have copied it from another's message.
       let id = message.id;
       while (ids.has(id)) id += "+";
       ids.add(id);
-      const { [REPLACES]: _, ...metadata } = message.metadata ?? {};
+      const metadata = withGap({ ...message.metadata, userId }, gapBefore);
+      delete metadata[REPLACES];
       const old = earlier.get(id);
       const isSame =
-        old?.parts === message.parts && old.metadata?.userId === userId;
-      messages.push(
-        isSame
-          ? old
-          : {
-              ...message,
-              id,
-              role: "user",
-              metadata: { ...metadata, userId },
-            },
-      );
+        old?.parts === message.parts &&
+        old.metadata?.userId === userId &&
+        old.metadata?.gapBefore === metadata.gapBefore;
+      messages.push(isSame ? old : { ...message, id, role: "user", metadata });
     }
     const old = earlier.get(turn.answerId);
     const isSame =
-      old?.metadata?.status === turn.status && sources.get(old) === turn.answer;
+      old?.metadata?.status === turn.status &&
+      sources.get(old) === turn.answer &&
+      Boolean(old.metadata.gapBefore) === isAnswerAfterGap(turn);
     messages.push(isSame ? old : toAnswer(turn));
   }
   return messages;
@@ -239,19 +273,32 @@ export function toMessages(
 /** Returns the assistant's message of a turn. */
 export function toAnswer(turn: Turn): ChatMessage {
   const { answerId, status, stream, answer } = turn;
+  const metadata = {
+    ...answer?.message?.metadata,
+    ...(answer?.error && { error: answer.error.message }),
+    status,
+    truncated: stream?.truncated ?? false,
+  };
   const message: ChatMessage = {
     id: answerId,
     role: "assistant",
     parts: answer?.message?.parts ?? textParts(turn),
-    metadata: {
-      ...answer?.message?.metadata,
-      ...(answer?.error && { error: answer.error.message }),
-      status,
-      truncated: stream?.truncated ?? false,
-    },
+    metadata: withGap(metadata, isAnswerAfterGap(turn)),
   };
   sources.set(message, answer);
   return message;
+}
+
+/** A turn's first message marks its gap. */
+function isAnswerAfterGap({ gapBefore, question }: Turn): boolean {
+  return gapBefore && !question;
+}
+
+/** Replaces the sender's `gapBefore`, which a question asked again can have. */
+function withGap(sent: ChatMetadata, gapBefore: boolean): ChatMetadata {
+  const metadata = { ...sent };
+  delete metadata.gapBefore;
+  return gapBefore ? { ...metadata, gapBefore } : metadata;
 }
 
 function textParts({ answer, status }: Turn): ChatMessage["parts"] {

@@ -28,6 +28,11 @@ export type Entry<Json = any> = Pick<
    * another attempt replaces the stream.
    */
   readonly key: number;
+  /**
+   * True in the first new entry after a gap: messages may be missing before
+   * this entry. Show a notice there.
+   */
+  readonly gapBefore: boolean;
 } & (
     | {
         /** The content of an ordinary message. */
@@ -88,6 +93,8 @@ export class Entries {
    */
   readonly #unfinished = new Map<string, number[]>();
   #gapAfter = 0;
+  /** The `gapsBefore` of the message that began the newest entry. */
+  #gapsBefore = 0;
   /** The result of `list`, until the next change. */
   #list: readonly Entry[] | undefined;
 
@@ -107,33 +114,27 @@ export class Entries {
 
   /** Returns true if the oldest entry had to go. */
   add(message: GroupMessage): boolean {
-    const { data, metadata, fromUserId, revision, position } = message;
+    const { data, metadata, fromUserId } = message;
     if (!message.stream) {
-      return this.#set({
-        key: ++lastKey,
-        data,
-        metadata,
-        fromUserId,
-        revision,
-        position,
-      });
+      return this.#set({ ...this.#begin(message), data, metadata, fromUserId });
     }
     const stream = this.#reader.read(message);
     if (!stream) return false;
 
     const earlier = this.#replacedBy(stream);
     // A stream keeps the key and the place of its first part.
-    const first = earlier ?? { key: ++lastKey, revision, position };
-    const { key } = first;
+    const { key, gapBefore, revision, position } =
+      earlier ?? this.#begin(message);
     this.#setUnfinished(stream.id, key, !isFinal(stream));
     return this.#set({
       key,
+      gapBefore,
       stream,
       dataParts: addDataPart(earlier, stream, data),
       metadata: stream.metadata,
       fromUserId: stream.fromUserId,
-      revision: first.revision,
-      position: first.position,
+      revision,
+      position,
     });
   }
 
@@ -182,6 +183,16 @@ export class Entries {
     this.#entries = new Map(all.map((entry) => [entry.key, entry]));
     this.#list = undefined;
     return all.length - known.length;
+  }
+
+  /** Returns what a new entry keeps from its first message. */
+  #begin(
+    message: GroupMessage,
+  ): Pick<Entry, "key" | "gapBefore" | "revision" | "position"> {
+    const { gapsBefore = 0, revision, position } = message;
+    const gapBefore = gapsBefore > this.#gapsBefore;
+    this.#gapsBefore = gapsBefore;
+    return { key: ++lastKey, gapBefore, revision, position };
   }
 
   /**

@@ -60,7 +60,8 @@ export interface MessagesResult<Json = any> extends MessageList<Json> {
 /**
  * Joins a group (a channel or room), and returns the group's messages, each
  * once and in order. The component renders again when messages arrive. The hook
- * keeps the last 10,000 messages.
+ * keeps the last 10,000 messages. Where messages may be missing, the next entry
+ * has `gapBefore`.
  *
  * @throws `TypeError` if an option is invalid.
  *
@@ -70,8 +71,11 @@ export interface MessagesResult<Json = any> extends MessageList<Json> {
  *
  * function Lobby() {
  *   const { messages } = useMessages("lobby", { rewind: 20 });
- *   return messages.map(({ key, data, stream }) => (
- *     <p key={key}>{stream ? stream.text : data.text}</p>
+ *   return messages.map(({ key, gapBefore, data, stream }) => (
+ *     <div key={key}>
+ *       {gapBefore && <p>Some messages may be missing here.</p>}
+ *       <p>{stream ? stream.text : data.text}</p>
+ *     </div>
  *   ));
  * }
  * ```

@@ -2,7 +2,7 @@
 import { useEffect, useMemo, useState } from "react";
 
 import { ignore } from "../base/async.js";
-import { HOOK, hookListener } from "../base/hook.js";
+import { HOOK } from "../base/hook.js";
 import {
   ClosedError,
   type Group,
@@ -109,9 +109,8 @@ class Follower {
     this.#client = client;
     this.#group = group;
     this.#onChange = onChange;
-    const onSessionLost = hookListener(() => this.#leave());
     this.#listeners = [
-      client.on("sessionLost", onSessionLost),
+      client.on("sessionLost", () => this.#leave()),
       client.on("connected", () => this.#join()),
       // Only a handle tells why the client has stopped.
       client.on("status", (status) => status === "closed" && this.#join()),

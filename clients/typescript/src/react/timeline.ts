@@ -33,8 +33,9 @@ export interface MessageList<Json = any> {
   /**
    * How many times messages may have been missed. A gap occurs if the group's
    * history can't supply all messages that `rewind` asked for, or all messages
-   * since a lost session. The number grows once the client has joined the group
-   * again. Reload the data that you show at that moment.
+   * since the session was lost or was out of the group. The number grows once
+   * the session is in the group again. Reload the data that you show at that
+   * moment. To show where messages may be missing, use an entry's `gapBefore`.
    */
   readonly gaps: number;
   /** True if `loadOlder` may bring more messages. */

@@ -119,22 +119,31 @@ export function Messages({ chat }: { chat: Chat }) {
         {!chat.isLoading && chat.messages.length === 0 && (
           <p className="empty">Nobody has asked anything yet.</p>
         )}
-        {chat.messages.map(({ id, role, parts, metadata }) => {
-          const text = parts
-            .map((part) => (part.type === "text" ? part.text : ""))
-            .join("");
-          if (role === "user") {
-            const userId =
-              typeof metadata?.userId === "string" ? metadata.userId : "";
-            return <Question key={id} userId={userId} text={text} />;
-          }
-          const { status = "", truncated } = metadata ?? {};
-          const isCut = status === "failed" && truncated;
-          const note = NOTES[isCut ? "truncated" : status];
-          return <Answer key={id} status={status} note={note} text={text} />;
-        })}
+        {chat.messages.map((message) => (
+          <Message key={message.id} {...message} />
+        ))}
       </div>
     </div>
+  );
+}
+
+function Message({ role, parts, metadata }: Chat["messages"][number]) {
+  const text = parts
+    .map((part) => (part.type === "text" ? part.text : ""))
+    .join("");
+  const { userId, status = "", truncated, gapBefore } = metadata ?? {};
+  const asker = typeof userId === "string" ? userId : "";
+  const isCut = status === "failed" && truncated;
+  const note = NOTES[isCut ? "truncated" : status];
+  return (
+    <>
+      {gapBefore && <p className="gap">Some messages may be missing here.</p>}
+      {role === "user" ? (
+        <Question userId={asker} text={text} />
+      ) : (
+        <Answer status={status} note={note} text={text} />
+      )}
+    </>
   );
 }
 
