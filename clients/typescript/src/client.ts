@@ -109,7 +109,7 @@ import { type JobHandler, work, type WorkOptions } from "./workers/work.js";
  * const client = new OncewireClient({
  *   getUrl: () => fetch("/api/url", { method: "POST" }),
  * });
- * client.on("gap", ({ group }) => console.log(`reload ${group ?? "inbox"}`));
+ * client.on("gap", ({ group }) => console.log("reload", group ?? "inbox"));
  * await client.start();
  * for await (const message of client.group("lobby")) {
  *   console.log(message.data.text);

@@ -67,10 +67,15 @@ export interface ClientOptions {
    * When the client acknowledges a message, so that the gateway does not
    * deliver the message again.
    *
-   * - `"received"`, the default: when `messages()` gives you the message.
+   * - `"received"`: when `messages()` gives you the message.
    * - `"processed"`: when you call `message.processed()`. You must then use
    *   `join()` instead of `group()`. A `rewind` in a join or in the client URL
    *   causes a `TypeError`.
+   *
+   * The default is `"received"`, except with a `fileStore`. The client then
+   * acknowledges a message when a loop over `messages()` asks for the next
+   * message, or ends. After a crash, an unacknowledged message comes again,
+   * with {@link Message.redelivered | redelivered} set.
    */
   acknowledge?: "received" | "processed";
   /**
@@ -275,7 +280,8 @@ export interface StartResult {
    * True if the client has resumed the stored session. Otherwise, the session
    * is new, and is only in the groups that its token lists. With
    * `acknowledge: "processed"`, a new session also catches up on the groups
-   * that you had joined with `join`.
+   * that you had joined with `join`. Any other client reports a gap for each
+   * group that the previous client was reading with `messages()`.
    */
   resumed: boolean;
   /**
@@ -400,23 +406,22 @@ export interface ClientEvents {
   /**
    * The session can't be resumed, and its undelivered messages are gone. The
    * client opens a new session, and catches up on the event's `groups` from
-   * their history.
-   *
-   * The client can't catch up on messages that were sent to the user, to the
-   * connection or to all clients. Nor can it catch up on a group to which your
-   * server had added the session. If you read such messages with `messages()`,
-   * reload your data when you get this event. Once you have called
-   * `messages()`, the client logs a warning if this event has no listener.
+   * their history. The event {@link ClientEvents.gap | gap} reports whatever
+   * is missing after that.
    */
   sessionLost: SessionLost;
   /**
-   * Messages of a group may be missing, so reload the group's data from your
-   * server. The client is in the group again, and has not yet delivered the
-   * group's next message. So you miss nothing if you reload now. The exception
-   * is an event with `error`, which means that the client is no longer in the
-   * group.
+   * Messages may be missing, so reload their data from your server. The event
+   * comes before any later message, so you miss nothing if you reload now.
    *
-   * For groups that you read with `messages()`, the client holds this event
+   * - With a `group`, the event concerns that group.
+   * - With an `error` too, the client is no longer in the group. If the group
+   *   comes back, you get another event without an `error`.
+   * - Without a `group`, the event concerns direct messages, which your server
+   *   sends to the user, to the connection or to all clients. Each lost session
+   *   causes one such event.
+   *
+   * For messages that you read with `messages()`, the client holds this event
    * back until you first call `messages()`, unless the client has
    * `acknowledge: "processed"`. After a restart, the client may report the same
    * gap again. Without a listener, the client logs a warning.

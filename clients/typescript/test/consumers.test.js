@@ -44,7 +44,7 @@ class Consumer {
   /** The database. */
   orders = [];
   watermark;
-  /** Of all its clients: the gaps with an error, and those without. */
+  /** Of all its clients: the groups' gaps with an error, and those without. */
   losses = [];
   gaps = [];
   /** While this is set, it takes no further message. */
@@ -80,6 +80,7 @@ class Consumer {
       watermark: () => this.watermark,
     });
     client.on("gap", ({ group, error }) => {
+      if (group === undefined) return;
       if (error) this.losses.push(group);
       else this.gaps.push(group);
       return this.reload?.(error);
@@ -402,7 +403,7 @@ describe("a consumer's rewind", CONCURRENT, () => {
       await startAndAdd();
       await consumer.send(4);
       await consumer.assertOrders(isStoreLost ? [1, 2, 4] : numbers(4));
-      assert.deepEqual(consumer.gaps, isStoreLost ? [group] : []);
+      assert.deepEqual(consumer.gaps, [group]);
     });
   }
 

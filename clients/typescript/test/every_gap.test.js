@@ -367,6 +367,24 @@ for (const isOwn of [true, false]) {
   });
 }
 
+for (const isProcessed of [false, true]) {
+  test(`a session that ends after a leave causes a gap only with unprocessed messages: ${isProcessed ? "none" : "one"}`, async (t) => {
+    const scene = await sceneOf(t);
+    const options = { store: memoryStore(), acknowledge: "processed" };
+    const messages = await WAYS.join(scene, options);
+    await scene.send(1);
+    const message = await next(messages);
+    await scene.client.leave(scene.group);
+    if (isProcessed) await message.processed();
+    await scene.client.suspend();
+    await scene.endSession();
+    void scene.read(await WAYS.join(scene, options));
+    await scene.send(2);
+    await scene.logged(2);
+    assert.equal(scene.log.includes("gap"), !isProcessed);
+  });
+}
+
 test('a group that a listener of "connected" opens again causes one warning', async (t) => {
   const scene = await sceneOf(t);
   const warn = t.mock.method(console, "warn", () => {});

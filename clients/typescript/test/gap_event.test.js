@@ -25,7 +25,7 @@ const read = (handle) => collect({ messages: () => handle });
 
 let users = 0;
 
-/** A client behind a relay, without a listener for `gap` or `sessionLost`. A test can change `claims`. */
+/** A client behind a relay, without a listener for `gap`. A test can change `claims`. */
 async function signIn(t, claims, options) {
   const relay = await Relay.start(t, [gateway]);
   const { endpoint } = relay;
@@ -36,7 +36,7 @@ async function signIn(t, claims, options) {
   const warn = t.mock.method(console, "warn", () => {});
   await within("the start", client.start());
 
-  /** Gaps and messages, in the order in which the application learns of them. */
+  /** Groups' gaps and messages, in the order in which the application learns of them. */
   const log = [];
   return {
     client,
@@ -44,9 +44,9 @@ async function signIn(t, claims, options) {
     relay,
     log,
     listen(listener = client) {
-      listener.on("gap", ({ group, error }) =>
-        log.push(`${error?.code ?? "gap"} ${group}`),
-      );
+      listener.on("gap", ({ group, error }) => {
+        if (group) log.push(`${error?.code ?? "gap"} ${group}`);
+      });
     },
     async read(messages) {
       for await (const { data } of messages) log.push(data.json);
@@ -77,14 +77,12 @@ async function signIn(t, claims, options) {
   };
 }
 
-test("a gap and a lost session that nobody listens for are logged, once for each burst", async (t) => {
+test("a gap that nobody listens for is logged, once for each burst", async (t) => {
   const scene = await signIn(t, { roles: [JOIN] });
   const groups = numbers(5).map((number) => `unheard-${number}`);
   const handles = groups.map((group) => scene.client.group(group));
   await Promise.all(handles.map(({ ready }) => ready));
-  void scene.read(scene.client.messages());
-  const counts = () =>
-    ["gap", "sessionLost"].map((name) => scene.warnings(name).length);
+  const count = () => scene.warnings("gap").length;
   async function loseSession(round) {
     await scene.loseSession();
     await until("the gaps", () => handles.every(({ gaps }) => gaps === round));
@@ -92,15 +90,12 @@ test("a gap and a lost session that nobody listens for are logged, once for each
 
   for (const round of [1, 2]) {
     await loseSession(round);
-    assert.deepEqual(counts(), [round, round]);
+    assert.equal(count(), round);
   }
   assert.match(scene.warnings("gap")[0], /"unheard-1"/);
   scene.listen();
   await loseSession(3);
-  assert.deepEqual(counts(), [2, 3]);
-  scene.client.on("sessionLost", () => {});
-  await loseSession(4);
-  assert.deepEqual(counts(), [2, 3]);
+  assert.equal(count(), 2);
 });
 
 test("a lost session is not logged until messages() is called, because handles and hooks miss nothing by it", async (t) => {
@@ -109,13 +104,14 @@ test("a lost session is not logged until messages() is called, because handles a
   const snapshot = await watchTimeline(t, scene.client, "kept.hook", 0);
   await until("the list", () => !snapshot().isLoading);
   await scene.loseSession();
-  assert.deepEqual(scene.warnings("sessionLost"), []);
+  assert.deepEqual(scene.warnings("gap"), []);
 
   void scene.read(scene.client.messages());
-  assert.equal(scene.warnings("sessionLost").length, 1);
   await scene.renew({});
+  assert.match(scene.warnings("gap").join(), /direct messages/);
   void scene.read(scene.client.messages());
-  assert.equal(scene.warnings("sessionLost").length, 1);
+  await scene.renew({});
+  assert.equal(scene.warnings("gap").length, 1);
 });
 
 test("a hook counts as a listener only for its own group", async (t) => {

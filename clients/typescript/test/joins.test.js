@@ -46,7 +46,7 @@ class Scene {
       getUrl,
       store: this.store,
     });
-    this.client.on("gap", () => this.log.push("gap"));
+    this.client.on("gap", ({ group }) => group && this.log.push("gap"));
   }
 
   async read(messages = this.client.messages()) {
@@ -745,8 +745,8 @@ describe("a join that the client has to repeat", CONCURRENT, () => {
     return scene;
   }
 
-  async function assertRewoundOnce(scene) {
-    assert.deepEqual(await scene.logUpTo(3), ["gap", 1, 2, 3]);
+  async function assertRewoundOnce(scene, gaps = ["gap"]) {
+    assert.deepEqual(await scene.logUpTo(3), [...gaps, 1, 2, 3]);
   }
 
   test("rewinds once, if the leave before it was refused for now", async (t) => {
@@ -782,6 +782,7 @@ describe("a join that the client has to repeat", CONCURRENT, () => {
     await hub.request("DELETE", path);
     scene.reconnect();
     await within("the join", ready);
-    await assertRewoundOnce(scene);
+    // The first gap reports the removal.
+    await assertRewoundOnce(scene, ["gap", "gap"]);
   });
 });

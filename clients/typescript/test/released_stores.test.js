@@ -181,7 +181,8 @@ async function check(t, release, name, isResumed) {
     expected.left = [];
     gaps.push(group("left"));
   }
-  if (name === "gap" && keepsGroups) gaps.push("plain");
+  if (name === "gap") gaps.push("plain");
+  if (!keepsGroups) gaps.push(group("in"));
   if (name === "lost") {
     // The first release did not store which foreign watermark it had reported, so this may be a later one.
     const hasGap = release === "4720bb16";

@@ -27,6 +27,9 @@ import { StreamReader, type StreamText } from "./stream_reader.js";
  * - {@link AccessDeniedError} if `getUrl` denies access, which stops the
  *   client.
  *
+ * If your server removes the session from the group, the handle stays open, and
+ * the client emits the event {@link ClientEvents.gap | gap} with an `error`.
+ *
  * @example
  * ```ts
  * const lobby = client.group("lobby");

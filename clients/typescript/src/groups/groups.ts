@@ -395,6 +395,9 @@ export class Groups {
       if (hasDropped) membership.onMessagesMissed();
       membership.onSessionLost();
     }
+    for (const name of this.#context.inbox.takeLeft()) {
+      this.gaps.onLeftTooEarly(name);
+    }
     clearTimeout(this.#removalTimer);
     this.#removedAt = 0;
     this.#context.journal.set(REMOVAL_KEY, undefined);
@@ -454,6 +457,7 @@ export class Groups {
   clear(): void {
     for (const membership of this.#memberships.values()) membership.clear();
     this.gaps.clear();
+    this.#context.inbox.takeLeft();
     this.#overtaken.clear();
     this.#storeOvertaken();
   }

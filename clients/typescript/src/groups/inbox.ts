@@ -43,6 +43,7 @@ export const ORPHANS_KEY = "orphans";
  * nor reported as dropped.
  */
 const PASSED_KEY = "passed";
+const LEFT_KEY_PREFIX = "left/";
 
 /** The properties that messages and jobs have in common. */
 export interface Envelope<Json = any> {
@@ -198,6 +199,8 @@ export class Inbox {
   readonly #storing: Entry[] = [];
   /** For each group, the last entry in the window that has its place. */
   readonly #placeEntries = new Map<string, Entry>();
+  /** The groups that `messages()` has left while they have messages in the window. */
+  readonly #left = new Set<string>();
   /** The message that `route` is giving to its readers. */
   #routing: Entry | undefined;
   /** See `afterMessage`. */
@@ -245,6 +248,20 @@ export class Inbox {
     this.#ids = { session, received: id, stored: id };
     this.#hasDropped = hasSession && stored.get(PASSED_KEY) === true;
     this.#repeats.restore(stored);
+    for (const [group] of stored.list(LEFT_KEY_PREFIX)) this.#left.add(group);
+  }
+
+  onLeft(group: string): void {
+    if (!this.#placeEntries.has(group)) return;
+    this.#left.add(group);
+    this.#journal.set(LEFT_KEY_PREFIX + group, true);
+  }
+
+  /** Returns the groups that were left with unprocessed messages, and forgets them. */
+  takeLeft(): string[] {
+    const groups = [...this.#left];
+    for (const group of groups) this.#forgetLeft(group);
+    return groups;
   }
 
   /** True if a lost session has left unprocessed messages of the group. */
@@ -362,9 +379,13 @@ export class Inbox {
 
   /**
    * Gives out the messages until the client stops or `signal` is aborted. Each
-   * of several iterations gets all of them.
+   * of several iterations gets all of them. With `marksRepeats`, the store knows
+   * of each message first.
    */
-  async *read(signal: AbortSignal): AsyncGenerator<Message, void> {
+  async *read(
+    signal: AbortSignal,
+    marksRepeats = false,
+  ): AsyncGenerator<Message, void> {
     if (this.#hasDropped) {
       this.#hasDropped = false;
       this.#journal.set(PASSED_KEY, undefined);
@@ -381,6 +402,8 @@ export class Inbox {
         if (feed.isIdle && this.#unread.length === 0) {
           this.#change ??= deferred();
           await this.#change.promise;
+        } else if (marksRepeats && feed.isIdle && !this.#isNextStored) {
+          await this.#repeats.store();
         } else if (!feed.isIdle || this.#shareNext()) {
           yield (await feed.take())!;
         }
@@ -394,11 +417,8 @@ export class Inbox {
   async *readAndAcknowledge(
     signal: AbortSignal,
   ): AsyncGenerator<Message, void> {
-    for await (const message of this.read(signal)) {
+    for await (const message of this.read(signal, true)) {
       const entry = this.#entries.get(message.processed)!;
-      await this.#repeats.beforeGiving(entry).catch(ignore);
-      if (this.#isClosed) return;
-      if (signal.aborted) return this.#putBack(message);
       this.#repeats.inHand++;
       try {
         yield message;
@@ -407,11 +427,6 @@ export class Inbox {
         if (!entry.isInTransaction) void this.#markProcessed(entry);
       }
     }
-  }
-
-  /** Keeps a message for the next iteration, unless another has it already. */
-  #putBack(message: Message): void {
-    if (this.#iterations.size === 1) this.#unread.unshift(message);
   }
 
   /** Reserves a message as the input of a transaction. */
@@ -472,6 +487,11 @@ export class Inbox {
     for (const entry of this.#window) entry.turn?.resolve();
     this.#unread.length = 0;
     this.#wake();
+  }
+
+  get #isNextStored(): boolean {
+    const entry = this.#entries.get(this.#unread[0]!.processed)!;
+    return this.#repeats.isStored(entry);
   }
 
   /**
@@ -608,8 +628,14 @@ export class Inbox {
       this.#journal.set(PLACE_KEY_PREFIX + group, place);
       if (this.#placeEntries.get(group) === entry) {
         this.#placeEntries.delete(group);
+        this.#forgetLeft(group);
       }
     }
+  }
+
+  #forgetLeft(group: string): void {
+    if (!this.#left.delete(group)) return;
+    this.#journal.set(LEFT_KEY_PREFIX + group, undefined);
   }
 
   #acknowledgeSoon(): void {

@@ -935,6 +935,8 @@ export class Membership {
   #noteUnprocessed(): void {
     const { gaps, inbox } = this.#context;
     if (inbox.hasOrphansOf(this.name)) gaps.onLeftTooEarly(this.name);
+    // This session may be lost too. See `Groups.onSessionLost`.
+    else inbox.onLeft(this.name);
   }
 
   /** The session is not in the group for closed handles any more. */

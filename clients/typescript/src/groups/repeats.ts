@@ -3,6 +3,7 @@
  * application. One write covers all messages that have arrived, so that a fast
  * loop does not wait for the disk at each message.
  */
+import { ignore } from "../base/async.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import { isAfter, type MessageId } from "./watermark.js";
 
@@ -48,12 +49,16 @@ export class Repeats {
     return revision !== undefined && revision <= this.#inherited.revision;
   }
 
-  /** Resolves when the store knows that the message may have been given out. */
-  async beforeGiving(id: MessageId): Promise<void> {
-    if (!isAfter(id, this.#stored)) return;
+  /** True if the store knows that the message may have been given out. */
+  isStored(id: MessageId): boolean {
+    return !isAfter(id, this.#stored);
+  }
+
+  /** Covers the messages so far. A write fails only after the client has stopped. */
+  async store(): Promise<void> {
     const mark = this.#arrived;
     this.#journal.set(KEY, mark);
-    await this.#journal.flush();
+    await this.#journal.flush().catch(ignore);
     this.#stored = mark;
   }
 

@@ -131,8 +131,7 @@ export class StreamReader {
     } = stream;
     const key = JSON.stringify([group, id, fromUserId]);
     const known = this.#streams.get(key);
-    // Another attempt can begin unseen and without a gap, while the server has
-    // removed the session from the group.
+    // The start of another attempt may be missing.
     const open = number > 1 && known?.lease === lease ? known : undefined;
     if (open && !endOfStream && number + parts <= open.nextNumber) {
       return undefined;

@@ -31,7 +31,8 @@ const GROWTH_BYTES_MAX = 1024 * 1024;
  *
  * The store survives `kill -9` and power failures, because each write is synced
  * to the disk. Concurrent requests share one sync. Only one client at a time
- * can use the store.
+ * can use the store. It also changes the default of the option
+ * {@link ClientOptions.acknowledge | acknowledge}.
  *
  * @param directory - Must be on a local file system. The store creates the
  * directory if it is missing.

@@ -50,6 +50,7 @@ async function start(more) {
     console.log("session lost");
     reach("session lost");
   });
+  client.on("gap", ({ group }) => group && console.log(`a gap in ${group}`));
   client.on("frame", ({ direction, frame }) =>
     reach(
       `${direction} ${frame.type} ${frame.data ?? frame.messages?.[0].data ?? frame.event ?? ""}`.trim(),

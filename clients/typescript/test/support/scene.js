@@ -89,13 +89,13 @@ function rejoinsOf(client) {
   return rejoined;
 }
 
-/** A client that is closed after the test. `events` has its events by name, and `sent` the frames that it has written. */
+/** A client that is closed after the test. `events` has its events by name, and under `directGap` the gaps without a group. */
 export function clientOf(t, via, { claims, ...options } = {}) {
   const client = new OncewireClient({
     getUrl: () => urlOf(via, claims),
     ...options,
   });
-  client.events = {};
+  client.events = { directGap: [] };
   for (const name of [
     "connected",
     "disconnected",
@@ -107,7 +107,10 @@ export function clientOf(t, via, { claims, ...options } = {}) {
     "frame",
   ]) {
     client.events[name] = [];
-    client.on(name, (event) => client.events[name].push(event));
+    client.on(name, (event) => {
+      const isDirectGap = name === "gap" && event.group === undefined;
+      client.events[isDirectGap ? "directGap" : name].push(event);
+    });
   }
   client.frames = (type) =>
     client.events.frame
