@@ -22,7 +22,7 @@ const WORLDS_OF_EACH_KIND = IS_FULL_SIZE ? 12 : 1;
 const ROUNDS = IS_FULL_SIZE ? 4 : 1;
 /** A cluster costs three times the CPU time, so at the small size only one world has it. */
 const TURNS_PER_CLUSTER = IS_FULL_SIZE ? 2 : KINDS.length;
-/** A world mostly waits. */
+/** A world mostly waits, and so does a mix. */
 const WORLDS_AT_ONCE = 16;
 
 /** By number of gateways, a promise of the deployment that the worlds share. */
@@ -48,22 +48,22 @@ export function describeClient(level, adapters, { protocol } = {}) {
       assert.equal(status, 0, output);
     });
   }
-  describeWorlds(level, adapters);
-  describeMixes(level, adapters);
+  describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
+    declareWorlds(level, adapters);
+    declareMixes(level, adapters);
+  });
 }
 
 /** The forms take turns, and so do the encodings. */
-function describeMixes(level, adapters) {
+function declareMixes(level, adapters) {
   const forms = Object.entries(adapters);
-  describe(`seed ${SEED}`, { concurrency: MIXES.length }, () => {
-    for (let turn = 0; turn < WORLDS_OF_EACH_KIND * MIXES.length; turn++) {
-      const mix = MIXES[turn % MIXES.length];
-      const [form, command] = forms[turn % forms.length];
-      const number = turn + 1;
-      test(`mix ${number}, ${form} gets every message or a gap, ${mix.name}`, (t) =>
-        testMix(t, { number, mix, command, level }));
-    }
-  });
+  for (let turn = 0; turn < WORLDS_OF_EACH_KIND * MIXES.length; turn++) {
+    const mix = MIXES[turn % MIXES.length];
+    const [form, command] = forms[turn % forms.length];
+    const number = turn + 1;
+    test(`mix ${number}, ${form} gets every message or a gap, ${mix.name}`, (t) =>
+      testMix(t, { number, mix, command, level }));
+  }
 }
 
 async function testMix(t, { number, mix, command, level }) {
@@ -84,22 +84,19 @@ async function testMix(t, { number, mix, command, level }) {
 }
 
 /** The forms take turns, and so do the deployments. */
-function describeWorlds(level, adapters) {
+function declareWorlds(level, adapters) {
   const forms = Object.entries(adapters);
   const [single, cluster] = Object.entries(DEPLOYMENTS);
-  describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
-    for (let pass = 0; pass < WORLDS_OF_EACH_KIND; pass++) {
-      for (const [index, kind] of KINDS.entries()) {
-        const number = pass * KINDS.length + index + 1;
-        const turn = pass + index;
-        const [where, count] =
-          turn % TURNS_PER_CLUSTER === 1 ? cluster : single;
-        const [form, command] = forms[Math.floor(turn / 2) % forms.length];
-        test(`world ${number}, ${form} with ${kind.name} ${where}`, (t) =>
-          testWorld(t, { number, kind, count, command, level }));
-      }
+  for (let pass = 0; pass < WORLDS_OF_EACH_KIND; pass++) {
+    for (const [index, kind] of KINDS.entries()) {
+      const number = pass * KINDS.length + index + 1;
+      const turn = pass + index;
+      const [where, count] = turn % TURNS_PER_CLUSTER === 1 ? cluster : single;
+      const [form, command] = forms[Math.floor(turn / 2) % forms.length];
+      test(`world ${number}, ${form} with ${kind.name} ${where}`, (t) =>
+        testWorld(t, { number, kind, count, command, level }));
     }
-  });
+  }
 }
 
 async function testWorld(t, { number, kind, count, command, level }) {
