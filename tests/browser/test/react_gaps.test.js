@@ -126,6 +126,10 @@ test("each hook stays open while the server has removed the session from its gro
     Object.values(results).flatMap(({ error }) => error?.message ?? []),
   );
   assert.deepEqual(errors, []);
+
+  // The server can't add a watcher of presence again, so that hook ends.
+  await scene.rest("DELETE", "users/ada/groups");
+  await page.expect(() => results.who.error?.code, "Forbidden");
 });
 
 test("a gap without a group disturbs no hook", async (t) => {
