@@ -172,7 +172,6 @@ for (const [way, open] of Object.entries(WAYS)) {
     test(`a removal is a gap with an error, and the return is one without: ${way}, ${protocol}`, async (t) => {
       const scene = await sceneOf(t, prefix);
       void scene.read(await open(scene, { protocol }));
-      const requests = () => scene.sent.filter((type) => /Group$/.test(type));
       const leave = async () => {
         await scene.send(1);
         await scene.remove();
@@ -200,7 +199,7 @@ for (const [way, open] of Object.entries(WAYS)) {
 
       await scene.offline(() => leave().then(comeBack));
       await check();
-      assert.ok(!requests().includes("leaveGroup"));
+      assert.ok(!scene.sent.includes("leaveGroup"));
     });
   }
 }

@@ -105,9 +105,9 @@ for (const protocol of PROTOCOLS) {
       await client.publish("g", TEXT);
       assert.deepEqual(client.events.sessionLost[0].groups, ["room.a"]);
       assert.deepEqual(client.events.gap, [{ group: "room.a" }]);
-      // One is the application's, and one follows the end of the handle.
+      // It is the application's. A handle that was never in its group sends none.
       const left = client.frames("leaveGroup").map(({ group }) => group);
-      assert.deepEqual(left, [" ", ""]);
+      assert.deepEqual(left, [" "]);
       const { metadata } = client.frames("joinGroup").at(-1);
       assert.deepEqual(metadata, { name: "Ann" });
     });

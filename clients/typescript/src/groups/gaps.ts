@@ -138,8 +138,8 @@ export class Gaps {
    * `onLeftTooEarly` has marked the group.
    */
   onLeaveCalled(group: string): void {
-    if (this.#untold.get(group)?.isLost !== "despiteLeave")
-      this.takeLoss(group);
+    if (this.#untold.get(group)?.isLost === "despiteLeave") return;
+    this.takeLoss(group);
   }
 
   /** Returns true if `messages()` had lost the group, and forgets that. */
