@@ -218,10 +218,11 @@ impl<'a> ApplyContext<'a> {
         };
         let is_extended = session.features.is_extended();
         let offset = self.offset;
-        self.effects
-            .fill_outboxes(self.sessions.outboxes(&[key]), |outbox| {
-                outbox.report_removal(offset, groups, is_extended)
-            });
+        // Not through `outboxes`, which would count the notice as a message that the session is owed.
+        let outbox = std::iter::once((key, &session.outbox));
+        self.effects.fill_outboxes(outbox, |outbox| {
+            outbox.report_removal(offset, groups, is_extended)
+        });
     }
 
     /// Queues a change for the live side, which reacts once the record has been applied. For a bulk record,
