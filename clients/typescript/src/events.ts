@@ -2,7 +2,6 @@
  * The application's listeners. Their exceptions must not leave a frame half
  * handled.
  */
-import { HOOK } from "./base/hook.js";
 import type { ClientEvents } from "./options.js";
 
 type EventName = keyof ClientEvents;
@@ -50,10 +49,9 @@ export class Events {
     return () => void listeners.delete(listener);
   }
 
-  /** Whether the application listens. The listeners of hooks don't count. */
+  /** Whether the application listens. */
   hasListener(name: EventName): boolean {
-    const listeners = [...(this.#listeners.get(name) ?? [])];
-    return listeners.some((listener) => !(HOOK in listener));
+    return Boolean(this.#listeners.get(name)?.size);
   }
 
   /**

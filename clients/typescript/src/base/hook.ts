@@ -1,8 +1,6 @@
 /**
- * Marks what a React hook passes to the client, which affects its warnings:
- *
- * - In the options of `group()`, it says that the hook shows that group's gaps.
- * - On a listener, it says that the application itself is not listening.
+ * Marks the options that a React hook passes to `group()`. The hook shows that
+ * group's gaps, which affects the client's warnings.
  *
  * The symbol is registered, because the hooks are a bundle of their own.
  */
@@ -11,9 +9,4 @@ export const HOOK: unique symbol = Symbol.for("oncewire.hook");
 export interface HookOptions {
   /** Called when the handle has joined, has continued, or has counted a gap. */
   [HOOK]?: () => void;
-}
-
-/** Marks a listener as a hook's, so that its event is still logged. */
-export function hookListener(listener: () => void): () => void {
-  return Object.assign(listener, { [HOOK]: true });
 }
