@@ -95,14 +95,15 @@ test("the README's page reports a gap if its session is lost, and the gateway ha
   const origin = await serveApplication(t, gateway.endpoint, ACCESS_KEY);
   const { logged } = await open(browser, origin);
   await service.closeAllConnections();
-  await until("the gap", () => logged.length > 1);
+  await until("the gaps", () => logged.length > 2);
   await service
     .group("lobby")
     .sendToAll("later", { contentType: "text/plain" });
-  await until("the next message", () => logged.length > 2);
+  await until("the next message", () => logged.length > 3);
 
   assert.deepEqual(logged, [
     "hello",
+    "this client may have missed messages",
     "lobby may have missed messages",
     "later",
   ]);
