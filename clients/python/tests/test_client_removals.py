@@ -296,6 +296,34 @@ def test_leaving_after_the_last_message_is_no_gap(device, admin):
     assert application.through(2) == [2]
 
 
+@pytest.mark.parametrize("then", ["nothing", "restart", "lost session", "offline"])
+def test_a_message_after_the_server_has_undone_a_leave_is_a_gap(
+    device, relay, admin, then
+):
+    client, application = enter(device, admin, "role")
+    application.reader.leave()
+    settle(client)
+    if then == "offline":
+        relay.go_offline()
+    admin.add_user_to_group("ada", "room.a")
+    admin.publish("room.a", 1)
+    if then != "offline":
+        device.has_stored(1)
+    if then == "lost session":
+        with device.lost_session():
+            pass
+        settle(client)
+    if then == "restart":
+        client.close()
+        client = device.start()
+    application = Application(client)
+    if then == "offline":
+        relay.heal()
+    joined(application.reader)
+    admin.publish("room.a", 2)
+    assert application.through(2) == ["gap", 2]
+
+
 @pytest.mark.parametrize("cause", ["permission", "removal", "lost session"])
 def test_no_leave_is_sent_for_a_group_that_the_session_is_out_of(
     device, relay, admin, cause

@@ -91,6 +91,8 @@ class Group:
     """True if the return to the group is a gap: the application has left before it had
     all messages, or the gateway has refused to let the client back in.
     """
+    is_leave_done: bool = False
+    """In `LEFT`, true once the session is out. A later message is the server's doing."""
 
     def __post_init__(self) -> None:
         """Restores the types that JSON has lost."""
@@ -249,6 +251,12 @@ class Group:
         elif self.wish is not Wish.NOTHING:
             self.wish = Wish.REFUSED
         self.rewind = None
+
+    def on_dropped(self) -> None:
+        """A message was dropped because of `awaits_ack`."""
+        if self.state is State.LEFT and self.is_leave_done:
+            # The server has added the session again, and no rewind will ask for this.
+            self.owes_gap = True
 
     def accepts(self, message: Frame, epoch: str, inbox: Inbox) -> bool:
         """Moves the place, and returns whether the reader gets the message."""

@@ -335,6 +335,7 @@ class Groups:
             log_later(logging.WARNING, text, group.name, error, reason)
         else:
             self._members.discard(group.name)
+            group.is_leave_done = True
 
     def _refuse(self, group: Group, error: str, reason: str) -> None:
         self._finish(group.name)
@@ -374,6 +375,7 @@ class Groups:
         group = self._edit(message["group"])
         self._members.add(group.name)
         if self._awaits_ack(group):
+            group.on_dropped()
             return False
         self._note_who_added(group)
         epoch = Place.parse(self._position).epoch
