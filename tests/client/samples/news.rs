@@ -4,12 +4,13 @@ use oncewire_client::{Client, Event};
 async fn main() -> anyhow::Result<()> {
     let client = Client::builder(std::env::var("CLIENT_URL")?)
         .on_event(|event| {
-            if let Event::Gap { group, error } = event {
-                match (group, error) {
-                    (None, _) => println!("direct messages may be missing"),
-                    (Some(group), None) => println!("messages of {group} may be missing"),
-                    (Some(group), Some(error)) => println!("no longer in {group}: {error}"),
-                }
+            let Event::Gap { group, error } = event else {
+                return;
+            };
+            match (group, error) {
+                (None, _) => println!("direct messages may be missing"),
+                (Some(name), None) => println!("messages of {name} may be missing"),
+                (Some(name), Some(error)) => println!("out of {name}: {error}"),
             }
         })
         .connect()
