@@ -370,7 +370,8 @@ export class OncewireClient {
    * You can call `group` before `start`, and several times for the same group.
    * If the gateway refuses the join, the handle's loop throws. Handles are not
    * saved in the client's store. After a restart, call `group` again, and pass
-   * `rewind` to get earlier messages.
+   * `rewind` to get earlier messages. Without `rewind`, a client with a
+   * `fileStore` then reports a gap.
    *
    * @typeParam Json - The type that you expect in `message.data.json`.
    *
@@ -811,9 +812,7 @@ export class OncewireClient {
 
   async *#messages(signal: AbortSignal): AsyncGenerator<Message, void> {
     const { acknowledge, acknowledgesLate } = this.#settings;
-    const messages = acknowledgesLate
-      ? this.#inbox.readAndAcknowledge(signal)
-      : this.#inbox.read(signal);
+    const messages = this.#inbox.read(signal, acknowledgesLate);
     const acknowledgesNow = acknowledge === "received" && !acknowledgesLate;
     for await (const message of messages) {
       if (acknowledgesNow) void message.processed();
@@ -874,6 +873,8 @@ export class OncewireClient {
     this.#inbox.restore(stored, hasSession);
     const restored = this.#requests.restore(stored, hasSession);
     const streams = this.#streams.restore(stored, restored);
+    // A page that reloads has lost what its handles had read, and loads it anew.
+    if (this.#settings.store.isOnDisk) this.#groups.noteEndedHandles(stored);
     this.#groups.restore(stored, restored);
     this.#subscriptions.restore(stored);
     if (watermark) this.#takeWatermark(watermark);

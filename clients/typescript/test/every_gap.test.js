@@ -225,6 +225,30 @@ for (const way of ["join", "consumer", "token", "server"]) {
   });
 }
 
+for (const acknowledge of ["received", "processed"]) {
+  for (const cause of ["remove", "loseSession"]) {
+    test(`a restart keeps the gap for the return to a group that the server had added: ${cause}, ${acknowledge}`, async (t) => {
+      const scene = await sceneOf(t, "kept");
+      const options = { store: memoryStore(), acknowledge };
+      void scene.read(await WAYS.server(scene, options));
+      await scene.send(1);
+      await scene.logged(1);
+      await scene[cause]();
+      await scene.logged("out");
+      await scene.client.suspend();
+      scene.log.length = 0;
+      void scene.read((await scene.start(options)).messages());
+      await scene.offline();
+      await scene.send(2);
+      scene.log.push("added");
+      await scene.add();
+      await scene.send(3);
+      await scene.logged(3);
+      assert.deepEqual(scene.log, ["added", "gap", 3]);
+    });
+  }
+}
+
 test("a restart that repeats the messages before a removal repeats its gaps", async (t) => {
   const scene = await sceneOf(t);
   const options = { store: memoryStore(), acknowledge: "processed" };
@@ -306,6 +330,61 @@ test("with a fileStore, the message that a loop was handling at a crash comes ag
   const messages = (await scene.start({ store })).messages();
   assert.deepEqual(summaryOf(await next(messages)), [2, true]);
   assert.deepEqual(summaryOf(await next(messages)), [3, undefined]);
+});
+
+for (const hasEnded of [false, true]) {
+  test(`with a fileStore, the acknowledgement waits for a slower loop ${hasEnded ? "until it ends" : "across a restart"}`, async (t) => {
+    const scene = await sceneOf(t);
+    const store = fileStore(await temporaryDirectory(t));
+    const fast = await WAYS.join(scene, { store });
+    const slow = scene.client.messages();
+    const firsts = Promise.all([next(fast), next(slow)]);
+    for (const json of [1, 2, 3]) await scene.send(json);
+    await firsts;
+    for (const json of [2, 3]) assert.equal((await next(fast)).data.json, json);
+    await fast.return();
+    assert.deepEqual(summaryOf(await next(slow)), [2, undefined]);
+    if (hasEnded) await slow.return();
+    await scene.client.suspend();
+    await scene.send(4);
+    const messages = (await scene.start({ store })).messages();
+    const expected = hasEnded ? [4, undefined] : [2, true];
+    assert.deepEqual(summaryOf(await next(messages)), expected);
+  });
+}
+
+for (const isLost of [false, true]) {
+  test(`with a fileStore, a handle that is opened again after a restart has a gap: the session is ${isLost ? "lost" : "resumed"}`, async (t) => {
+    const scene = await sceneOf(t, "kept");
+    const store = fileStore(await temporaryDirectory(t));
+    void scene.read(await WAYS.handle(scene, { store }));
+    await scene.send(1);
+    await scene.logged(1);
+    await scene.client.suspend();
+    if (isLost) await scene.endSession();
+    await scene.send(2);
+    const handle = await WAYS.handle(scene, { store });
+    void scene.read(handle);
+    await scene.client.group(scene.group).ready;
+    await scene.client.group(`${scene.group}.new`).ready;
+    await scene.send(3);
+    await scene.logged(3);
+    assert.deepEqual([scene.log, handle.gaps], [[1, "gap", 3], 1]);
+  });
+}
+
+test("with a fileStore, a handle that continues by a rewind after a restart has no gap", async (t) => {
+  const scene = await sceneOf(t, "kept");
+  const store = fileStore(await temporaryDirectory(t));
+  const before = await WAYS.handle(scene, { store });
+  await scene.send(1);
+  const { position } = await next(before[Symbol.asyncIterator]());
+  await scene.client.suspend();
+  await scene.send(2);
+  const client = await scene.start({ store });
+  void scene.read(client.group(scene.group, { rewind: position }));
+  await scene.logged(2);
+  assert.deepEqual(scene.log, [2]);
 });
 
 for (const acknowledge of [undefined, "received"]) {

@@ -83,6 +83,8 @@ export class Groups {
   readonly #leftAfter = new Map<string, { leave: Request; id: number }>();
   /** See `onTokenRefused`. A group stays until the ack of a later join or leave. */
   readonly #overtaken = new Set<string>();
+  /** The groups that the previous client's handles were reading, until a join's ack. */
+  readonly #endedHandles = new Set<string>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
   /** The revision of the session's last `removed` frame. */
   #removedAt = 0;
@@ -151,6 +153,14 @@ export class Groups {
       this.#overtaken.add(name);
     }
     this.#runPostponed();
+  }
+
+  /** A handle that follows one of the previous client has missed what came between. */
+  noteEndedHandles(stored: Stored): void {
+    const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
+    for (const [name, { joinedFor }] of records) {
+      if (joinedFor === "handles") this.#endedHandles.add(name);
+    }
   }
 
   /** See `InboxOwner.onSkipped`. */
@@ -243,7 +253,11 @@ export class Groups {
     if (membership.isJoinCalled) throw mixedUseOf(name);
     const reader = new Reader(kind, listener, frame.rewind);
     membership.readers.addHandle(reader);
-    this.#afterRestore(() => membership.joinHandle(reader, frame));
+    this.#afterRestore(() => {
+      const startsNow = kind === "handle" && frame.rewind === undefined;
+      if (startsNow && this.#endedHandles.has(name)) reader.noteGap();
+      membership.joinHandle(reader, frame);
+    });
     return {
       setMetadata: (metadata) => this.#setMetadata(name, reader, metadata),
       onDropped: () => membership.onHandleDropped(reader),
@@ -315,6 +329,7 @@ export class Groups {
       if (isLastJoin && !hasBacklog) this.#overtaken.delete(frame.group);
       this.#storeOvertaken();
     }
+    if (!response.error) this.#endedHandles.delete(frame.group);
     membership.onJoinOutcome(request, response);
     this.#leaveUnreadSoon();
   }

@@ -191,6 +191,8 @@ export class Inbox {
   readonly #unread: Message[] = [];
   /** For each running iteration, the messages that another has taken first. */
   readonly #iterations = new Set<Feed<Message>>();
+  /** For each iteration that acknowledges, the messages that it has yet to finish. */
+  readonly #unfinished = new Map<Feed<Message>, Set<Entry>>();
   /** Wakes the iterations. */
   #change: Deferred<void> | undefined;
   /** The messages from the oldest unprocessed one on, also of lost sessions. */
@@ -379,12 +381,13 @@ export class Inbox {
 
   /**
    * Gives out the messages until the client stops or `signal` is aborted. Each
-   * of several iterations gets all of them. With `marksRepeats`, the store knows
-   * of each message first.
+   * of several iterations gets all of them. With `acknowledges`, the store knows
+   * of each message first, and the message is processed once every iteration has
+   * asked for more, or has ended.
    */
   async *read(
     signal: AbortSignal,
-    marksRepeats = false,
+    acknowledges: boolean,
   ): AsyncGenerator<Message, void> {
     if (this.#hasDropped) {
       this.#hasDropped = false;
@@ -393,6 +396,7 @@ export class Inbox {
     }
     const feed = new Feed<Message>();
     this.#iterations.add(feed);
+    if (acknowledges) this.#unfinished.set(feed, new Set());
     signal.addEventListener("abort", () => this.#wake());
     try {
       // An iteration that starts in the same step must get the first message too.
@@ -402,30 +406,17 @@ export class Inbox {
         if (feed.isIdle && this.#unread.length === 0) {
           this.#change ??= deferred();
           await this.#change.promise;
-        } else if (marksRepeats && feed.isIdle && !this.#isNextStored) {
+        } else if (acknowledges && feed.isIdle && !this.#isNextStored) {
           await this.#repeats.store();
         } else if (!feed.isIdle || this.#shareNext()) {
-          yield (await feed.take())!;
+          const message = (await feed.take())!;
+          yield message;
+          this.#finish(feed, this.#entries.get(message.processed)!);
         }
       }
     } finally {
       this.#iterations.delete(feed);
-    }
-  }
-
-  /** Like `read`, but a message is processed once the loop asks for more, or ends. */
-  async *readAndAcknowledge(
-    signal: AbortSignal,
-  ): AsyncGenerator<Message, void> {
-    for await (const message of this.read(signal, true)) {
-      const entry = this.#entries.get(message.processed)!;
-      this.#repeats.inHand++;
-      try {
-        yield message;
-      } finally {
-        this.#repeats.inHand--;
-        if (!entry.isInTransaction) void this.#markProcessed(entry);
-      }
+      this.#finishAll(feed);
     }
   }
 
@@ -482,7 +473,8 @@ export class Inbox {
   /** With `keep`, the next client resumes the session. */
   close(keep: boolean): void {
     this.#isClosed = true;
-    this.#repeats.close(keep);
+    const isHandling = [...this.#unfinished.values()].some(({ size }) => size);
+    this.#repeats.close(keep, isHandling);
     clearTimeout(this.#ackTimer);
     for (const entry of this.#window) entry.turn?.resolve();
     this.#unread.length = 0;
@@ -500,11 +492,31 @@ export class Inbox {
    */
   #shareNext(): boolean {
     const message = this.#unread.shift()!;
-    const { isProcessed, bytes } = this.#entries.get(message.processed)!;
-    if (!isProcessed) {
-      for (const feed of this.#iterations) feed.push(message, bytes);
+    const entry = this.#entries.get(message.processed)!;
+    if (entry.isProcessed) return false;
+    for (const feed of this.#iterations) {
+      const isKept = feed.push(message, entry.bytes);
+      if (isKept) this.#unfinished.get(feed)?.add(entry);
+      else this.#finishAll(feed);
     }
-    return !isProcessed;
+    return true;
+  }
+
+  /** An iteration is done with a message. The last one marks it as processed. */
+  #finish(feed: Feed<Message>, entry: Entry): void {
+    if (!this.#unfinished.get(feed)?.delete(entry)) return;
+    for (const entries of this.#unfinished.values()) {
+      if (entries.has(entry)) return;
+    }
+    if (!entry.isInTransaction) void this.#markProcessed(entry);
+  }
+
+  /** An iteration has ended, or has fallen so far behind that it will throw. */
+  #finishAll(feed: Feed<Message>): void {
+    for (const entry of this.#unfinished.get(feed) ?? []) {
+      this.#finish(feed, entry);
+    }
+    this.#unfinished.delete(feed);
   }
 
   #watermarkOf(last: Entry): string {

@@ -810,13 +810,20 @@ export class Membership {
     this.#rewinds = record.rewinds;
     this.consumed.barredAfter = record.barredAfter;
     if (!record.messages) return;
-    Object.assign(this.openMessages(), record.messages, { place });
+    Object.assign(this.#restoreMessages(isOutside), record.messages, { place });
   }
 
   /** See `InboxOwner.onSkipped`. */
   skipTo(place: Place): void {
-    this.openMessages().place = place;
+    const isOutside = this.readers.messages?.state === "outside";
+    this.#restoreMessages(isOutside).place = place;
     this.#store();
+  }
+
+  /** A reader that is outside must have its gap at its return, and no earlier. */
+  #restoreMessages(isOutside: boolean): Reader {
+    if (!isOutside) return this.openMessages();
+    return this.readers.openMessages(this.#context.messages);
   }
 
   /**

@@ -24,8 +24,6 @@ export class Repeats {
   #inherited = NOTHING;
   #arrived = NOTHING;
   #stored = NOTHING;
-  /** The number of messages that loops are handling. */
-  inHand = 0;
 
   constructor(journal: Journal) {
     this.#journal = journal;
@@ -62,10 +60,13 @@ export class Repeats {
     this.#stored = mark;
   }
 
-  /** With `keep`, the next client resumes the session. */
-  close(keep: boolean): void {
+  /**
+   * With `keep`, the next client resumes the session. With `isHandling`, a loop has
+   * yet to finish a message.
+   */
+  close(keep: boolean, isHandling: boolean): void {
     // Otherwise this client has acknowledged all that it has given out.
-    if (keep && this.inHand > 0) return;
+    if (keep && isHandling) return;
     const isNeeded = keep && this.#inherited !== NOTHING;
     this.#journal.set(KEY, isNeeded ? this.#inherited : undefined);
   }
