@@ -268,6 +268,24 @@ fn a_reader_with_a_store_gets_the_message_again_at_which_it_has_suspended_its_cl
 }
 
 #[test]
+fn a_leave_takes_effect_if_the_server_has_removed_the_session_and_added_it_again() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(hub.builder()).await;
+        let connection_id = events.connection_id().await;
+        with_timeout(client.join("g")).await.unwrap();
+        with_timeout(client.join("second")).await.unwrap();
+        remove(hub, "g", &connection_id).await;
+        add(hub, "g", &connection_id).await;
+        settle(&client).await;
+        with_timeout(client.leave("g")).await.unwrap();
+
+        hub.publish("g", ["unwanted"]).await;
+        hub.publish("second", ["wanted"]).await;
+        assert_eq!(next(&client).await.group(), Some("second"));
+    });
+}
+
+#[test]
 fn the_client_asks_to_leave_no_group_that_the_session_is_out_of() {
     run(Setup::Json, async |hub| {
         let token = Arc::new(Mutex::new(Token::user("ann")));

@@ -360,6 +360,16 @@ def test_a_leave_is_sent_if_the_removal_may_be_older_than_the_resume(
     assert admin.request("GET", "groups/room.a/connections")["value"] == []
 
 
+def test_a_leave_is_sent_if_the_server_may_have_added_the_client_again(device, admin):
+    client, application = enter(device, admin, "role")
+    admin.remove_user_from_group("ada", "room.a")
+    admin.add_user_to_group("ada", "room.a")
+    settle(client)
+    application.reader.leave()
+    settle(client)
+    assert admin.request("GET", "groups/room.a/connections")["value"] == []
+
+
 def test_a_leave_is_sent_while_the_join_is_unanswered(device, relay, admin):
     client = device.connect()
     relay.lose("ack")

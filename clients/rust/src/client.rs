@@ -97,8 +97,8 @@ impl Client {
         self.handle.request(request, None).await
     }
 
-    /// Leaves a group. If the last [gap](crate::Event::Gap) of the group had an error, the session is out of the group
-    /// already. The call then only keeps later sessions from joining it, and sends no request.
+    /// Leaves a group. Sends no request if a [gap](crate::Event::Gap) with an error has shown that the session is out of
+    /// the group, unless that gap came from your server's removal of a group that you had joined.
     ///
     /// # Errors
     /// Fails as [`Client::join`] does.

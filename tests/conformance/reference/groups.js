@@ -9,6 +9,8 @@ class Group {
   isInterrupted = false;
   /** True from the report that the session is out of it, until a sign that it is back. */
   isLost = false;
+  /** True if it was lost through `removed`, so that the session may be in it again. */
+  wasRemoved = false;
   place;
   /** True while its messages are dropped until the ack of a continuation. */
   isContinuing = false;
@@ -63,7 +65,8 @@ export class Groups {
       }
       onOutcome(outcome);
     };
-    const isOut = this.#get(name).isLost && !requests.hasJoin(name);
+    const { isLost, wasRemoved } = this.#get(name);
+    const isOut = isLost && !wasRemoved && !requests.hasJoin(name);
     if (isOut && !breaks("3.12")) return onAck("acknowledged");
     requests.add({
       frame: { type: "leaveGroup", group: name },
@@ -118,6 +121,7 @@ export class Groups {
       if (breaks("4.10") && this.#members?.has(name)) continue;
       const group = this.#get(name);
       this.#lose(group, "the server has removed the session");
+      group.wasRemoved = true;
       if (breaks("no gap at the return")) group.isInterrupted = false;
     }
   }
@@ -181,6 +185,7 @@ export class Groups {
     if (!group.isLost) this.#client.report("gap", { group: group.name, error });
     group.isInterrupted = true;
     group.isLost = true;
+    group.wasRemoved = false;
   }
 
   #onJoined(group, { position }) {

@@ -178,7 +178,11 @@ class Groups:
         for name in names:
             self._members.discard(name)
             self._awaiting_removal.discard(name)
-            self._edit(name).on_removed(self._inbox)
+            group = self._edit(name)
+            if group.wish is Wish.JOIN and not group.is_added_by_server:
+                # No frame says that the server has added the session again.
+                self._possible_members.add(name)
+            group.on_removed(self._inbox)
 
     def on_quiet_socket(self) -> None:
         """A `removed` that is still awaited will not come. An older gateway sends none,

@@ -123,9 +123,11 @@ impl Groups {
         }
     }
 
-    /// Returns true if the client has reported that the session is out of the group, and has seen no sign of a return.
+    /// Returns true if the session is out of the group, and probably has no permission to leave it. A group that the
+    /// application has joined does not count after a removal, because no frame says that the server has added it again.
     pub fn is_out(&self, name: &GroupName) -> bool {
-        self.groups.get(name).is_some_and(|group| group.is_out)
+        let group = self.groups.get(name);
+        group.is_some_and(|group| group.is_out && !group.is_joined)
     }
 
     /// Reports that direct messages may be missing, if that is due.
