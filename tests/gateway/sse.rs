@@ -201,6 +201,12 @@ async fn the_first_event_is_a_gap_if_history_cannot_continue() {
     of_another_log.expect(5).await;
 }
 
+async fn send_partially(gateway: &Gateway) {
+    let target = format!("/api/hubs/{HUB}/groups/room/:send?excluded=nobody");
+    let send = signed_at(gateway.address(), "POST", &target).header("content-type", "text/plain");
+    assert_eq!(send.body("partial").send().await.status, 202);
+}
+
 /// Returns the id of the message 2, after which `room` has had a send with exclusions, and the message 3.
 async fn miss_a_partial_send(gateway: &Gateway) -> String {
     let mut reader = Reader::open(gateway, &path(gateway, "room", ""), "").await;
@@ -208,9 +214,7 @@ async fn miss_a_partial_send(gateway: &Gateway) -> String {
     publish_numbers(gateway, "room", 1..3).await;
     reader.expect(1).await;
     let id = reader.expect(2).await;
-    let target = format!("/api/hubs/{HUB}/groups/room/:send?excluded=nobody");
-    let send = signed_at(gateway.address(), "POST", &target).header("content-type", "text/plain");
-    assert_eq!(send.body("partial").send().await.status, 202);
+    send_partially(gateway).await;
     publish_numbers(gateway, "room", 3..4).await;
     id
 }
@@ -240,6 +244,20 @@ async fn a_reader_with_a_rewind_gets_it_again_only_after_a_gap() {
     let mut reader = Reader::open(&gateway, &path, &id).await;
     reader.start().await;
     reader.expect(4).await;
+}
+
+#[tokio::test]
+async fn a_send_with_exclusions_after_the_newest_message_is_a_gap_only_once() {
+    let gateway = start(|_| {}).await;
+    let id = miss_a_partial_send(&gateway).await;
+    send_partially(&gateway).await;
+    for query in ["", "rewind=1"] {
+        let path = path(&gateway, "room", query);
+        let mut reader = Reader::open(&gateway, &path, &id).await;
+        reader.expect_gap().await;
+        let id = reader.expect(3).await;
+        Reader::open(&gateway, &path, &id).await.start().await;
+    }
 }
 
 #[tokio::test]

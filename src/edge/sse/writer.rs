@@ -158,7 +158,10 @@ impl EventWriter {
         if std::mem::take(&mut progress.was_removed) {
             chunk.extend_from_slice(GAP.as_bytes());
         }
-        let id = event_id(self.start.epoch, message.message_ref().last_part());
+        let id = event_id(
+            self.start.epoch,
+            self.start.place_after(message.message_ref()),
+        );
         chunk.extend_from_slice(format!("id: {id}\ndata: ").as_bytes());
         progress.unwritten = message.body(Encoding::Json).to_bytes();
         write_data(&mut progress.unwritten, chunk);

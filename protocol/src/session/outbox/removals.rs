@@ -35,7 +35,7 @@ impl Outbox {
         groups: &[GroupName],
         is_extended: bool,
     ) -> Option<Waker> {
-        // A reader of Server-Sent Events has this subprotocol.
+        // A reader of Server-Sent Events has this subprotocol. For a WebSocket that has it too, `transmit` drops the notice.
         if !is_extended && self.subprotocol != Subprotocol::Json {
             return None;
         }

@@ -17,6 +17,22 @@ pub struct ReaderStart {
     pub is_complete: bool,
     /// False if the group has no history.
     pub has_history: bool,
+    /// The record that opened the session.
+    opened: Offset,
+    /// The last rewound message, if the group has had a send with a filter or exclusions since.
+    before_partial_send: Option<MessageRef>,
+}
+
+impl ReaderStart {
+    /// Returns the place from which the reader continues once it has had `message`. After its whole rewind, that is past the
+    /// earlier partial sends, or each reconnect would report them as a gap.
+    pub fn place_after(&self, message: MessageRef) -> MessageRef {
+        if self.before_partial_send == Some(message) {
+            MessageRef::at(self.opened)
+        } else {
+            message.last_part()
+        }
+    }
 }
 
 /// Returns true if the history of `group` has all that a reader has missed after `place`.
@@ -36,12 +52,26 @@ pub fn start_of(session: &Session, state: &HubState, epoch: LogEpoch) -> ReaderS
         Some((_, first)) if first.message_ref().offset < opened => place_before(state, first),
         _ => MessageRef::at(opened),
     };
+    let messages = outbox.unacknowledged().map(|(_, message)| message);
+    let rewound = messages.take_while(|message| message.message_ref().offset < opened);
+    let last = rewound
+        .last()
+        .filter(|last| precedes_partial_send(state, last));
     ReaderStart {
         epoch,
         after,
         is_complete: rewind.is_none_or(|rewind| rewind.is_complete),
         has_history: rewind.is_some(),
+        opened,
+        before_partial_send: last.map(|last| last.message_ref()),
     }
+}
+
+fn precedes_partial_send(state: &HubState, rewound: &SharedMessage) -> bool {
+    let Sender::Group { group, .. } = &rewound.message().sender else {
+        return false;
+    };
+    state.history.partial_sends.last_to(group) > rewound.message_ref().offset
 }
 
 /// Returns the place right before a rewound message. If its first part has just left the history, returns the start
