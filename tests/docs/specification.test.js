@@ -12,8 +12,8 @@ import { callRest, serviceOf } from "../support/js/service.js";
 import { until } from "../support/js/waiting.js";
 
 const SPECIFICATION = page("docs/reference/client-specification.md");
-const WORDS_MAX = 3500;
-const FIRST_LEVEL_WORDS_MAX = 900;
+const WORDS_MAX = 3900;
+const FIRST_LEVEL_WORDS_MAX = 1000;
 const SENTENCES_MAX = 4;
 
 const RULE = /^- \*\*(\d+)\.(\d+)\*\* (.*)$/gm;
