@@ -512,7 +512,8 @@ test("the client in a page", async (t) => {
       await page.evaluate(enter);
       await sleep(page, () => send("nap", [2, 3]));
       await waitForValue(page, "got", 3);
-      assert.deepEqual(await page.evaluate(() => events.gap), []);
+      // Only direct messages have a gap.
+      assert.deepEqual(await page.evaluate(() => events.gap), [{}]);
       assert.deepEqual(await valuesOf(page, "got"), [2, 3]);
     },
   );
@@ -532,7 +533,8 @@ test("the client in a page", async (t) => {
         await page.evaluate(() => (events.disconnected.length = 0));
         await sleep(page, () => send("token", [last - 1, last]));
         await waitForValue(page, "got", last);
-        assert.deepEqual(await page.evaluate(() => events.gap), []);
+        const gaps = await page.evaluate(() => events.gap.splice(0));
+        assert.deepEqual(gaps, [{}], "only direct messages have a gap");
         assert.deepEqual(await valuesOf(page, "got"), numbers(last));
       }
     },
