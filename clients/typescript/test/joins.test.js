@@ -780,9 +780,9 @@ describe("a join that the client has to repeat", CONCURRENT, () => {
     const { connectionId } = scene.client;
     const path = `groups/${scene.group}/connections/${connectionId}`;
     await hub.request("DELETE", path);
+    await until("the removal's gap", () => scene.log.includes("gap"));
     scene.reconnect();
     await within("the join", ready);
-    // The first gap reports the removal.
     await assertRewoundOnce(scene, ["gap", "gap"]);
   });
 });
