@@ -77,12 +77,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             removals: *removals,
             interrupted: group_names(interrupted),
         })),
-        Downstream::Removed { groups, revision } => {
-            system(System::Removed(system_message::Removed {
-                groups: group_names(groups),
-                revision: *revision,
-            }))
-        }
+        Downstream::Removed { groups, revision } => system(removed(groups, *revision)),
         Downstream::Unsubscribed {
             subscription,
             error: cause,
@@ -175,6 +170,13 @@ fn connected(
 
 fn group_names(groups: &[GroupName]) -> Vec<String> {
     groups.iter().map(ToString::to_string).collect()
+}
+
+fn removed(groups: &[GroupName], revision: u64) -> system_message::Message {
+    system_message::Message::Removed(system_message::Removed {
+        groups: group_names(groups),
+        revision,
+    })
 }
 
 fn ended(tombstone: &Tombstone) -> system_message::Ended {
