@@ -2,7 +2,7 @@
 # scripts/package makes the same image without a container engine.
 
 # Only what decides the dependencies: each package's manifest, with empty sources.
-FROM rust:1.95-slim-bookworm AS manifests
+FROM rust:1.100-slim-bookworm AS manifests
 WORKDIR /repository
 COPY . .
 RUN for folder in $(find . -name Cargo.toml -printf '%h\n'); do \
@@ -12,12 +12,12 @@ RUN for folder in $(find . -name Cargo.toml -printf '%h\n'); do \
     done \
     && cp Cargo.lock /manifests/
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /source
 # The dependencies get a layer of their own, which is built again only when they change.
 COPY --from=manifests /manifests .
 RUN cargo build --locked --release --package oncewire --lib \
-    && cargo clean --release --package oncewire --package oncewire-client --package oncewire-common --package oncewire-protocol \
+    && cargo clean --release --package oncewire --package oncewire-client --package oncewire-protocol --package oncewire-core \
     && find . -name '*.rs' -not -path './target/*' -delete
 COPY . .
 RUN cargo rustc --locked --release --package oncewire --bin oncewire -- -C target-feature=+crt-static \

@@ -1,4 +1,4 @@
-# Runs CI, `tests/run --full` and `fuzz/run`: weekly, by hand, and when the release workflow calls it.
+# Runs CI, `tests/run --full` and `tests/faults/fuzz/run`: weekly, by hand, and when the release workflow calls it.
 # This workflow has never been run.
 name: Full
 
@@ -19,10 +19,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v6
-      - run: fuzz/run 300
+      - run: tests/faults/fuzz/run 300
       - uses: actions/upload-artifact@v7
         if: failure()
         with:
@@ -40,7 +40,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - id: seed
-        run: echo "first=$(tests/full/first-seed)" >>"$GITHUB_OUTPUT"
+        run: echo "first=$(tests/tools/full/first-seed)" >>"$GITHUB_OUTPUT"
 
   full:
     needs: seed
@@ -52,7 +52,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 355
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes:
         - /usr/local/lib/android:/unused/android

@@ -41,7 +41,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
       DEBEMAIL: ${{ github.repository_owner }}@users.noreply.github.com
     steps:
       - uses: actions/checkout@v6
@@ -49,16 +49,16 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: scripts/package
       - name: Install and test the wheel and the npm package
         run: |
-          npm ci --prefix tests/packages
-          ONCEWIRE_PACKAGES_DIR="$PWD/target/packages" node --test --test-reporter=spec tests/packages/packages.test.js
+          npm ci --prefix tests/operations/packages
+          ONCEWIRE_PACKAGES_DIR="$PWD/target/packages" node --test --test-reporter=spec tests/operations/packages/packages.test.js
       - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ matrix.runner }}
@@ -76,10 +76,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: actions/download-artifact@v8
         with:
           pattern: packages-*
@@ -136,7 +136,7 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           # Trusted publishing needs npm 11.5.1 or later.
-          node-version: 24
+          node-version: 26
           registry-url: https://registry.npmjs.org
       - uses: actions/download-artifact@v8
         with:
@@ -167,7 +167,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: actions/download-artifact@v8
         with:
           name: release

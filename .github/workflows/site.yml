@@ -14,7 +14,7 @@ concurrency:
   group: site-${{ github.ref }}
 
 env:
-  RUST_VERSION: "1.95"
+  RUST_VERSION: "1.100"
 
 jobs:
   build:
@@ -32,10 +32,10 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       # tests/run installs mdBook and the link checker with it.
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -6,7 +6,7 @@ runs:
   steps:
     - uses: actions/setup-node@v6
       with:
-        node-version: 20
+        node-version: 26
     - uses: actions/setup-go@v6
       with:
         go-version: stable
@@ -20,7 +20,8 @@ runs:
         # The runner's user owns both. As root, Firefox refuses such a home, and Git such a repository.
         chown root "$HOME" "$GITHUB_WORKSPACE"
         rustup component add rustfmt
-        apt-get update
-        apt-get install --yes --no-install-recommends maven openjdk-17-jdk-headless
+        # Debian's versions of these are too old.
+        micromamba create --yes --prefix /opt/tools --channel conda-forge python=3.15 pip openjdk=25 maven
+        echo /opt/tools/bin >>"$GITHUB_PATH"
         micromamba create --yes --prefix /opt/python2 --channel conda-forge python=2.7 pip
         echo PYTHON27=/opt/python2/bin/python2.7 >>"$GITHUB_ENV"

@@ -4,8 +4,6 @@ The protocol is described in src/bin/oncewire/commands/fixture/mod.rs of Oncewir
 repository.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -13,7 +11,7 @@ import subprocess
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 from ._binary import binary_path
 
@@ -181,7 +179,7 @@ class Gateway:
                 with contextlib.suppress(BrokenPipeError):
                     file.close()
 
-    def __enter__(self) -> Gateway:  # noqa: PYI034
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

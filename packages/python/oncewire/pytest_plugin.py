@@ -1,7 +1,5 @@
 """The fixtures that pytest finds once this package is installed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Any
