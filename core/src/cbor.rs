@@ -4,7 +4,7 @@
 use minicbor::decode::Error;
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder};
-pub use oncewire_common::cbor::{EncodeResult, bytes, invalid, stored_as_text, strict};
+pub use oncewire_protocol::cbor::{EncodeResult, bytes, invalid, is_false, stored_as_text, strict};
 
 /// Appends the encoding of `value` to `out`.
 pub fn append(value: &impl Encode<()>, out: &mut Vec<u8>) {
@@ -27,11 +27,6 @@ pub fn decode_all<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, Error> {
         return Err(Error::message("bytes follow the value"));
     }
     Ok(value)
-}
-
-/// For `skip_if` on a flag that is usually false.
-pub fn is_false(flag: &bool) -> bool {
-    !flag
 }
 
 /// Like [`is_false`], for a list.

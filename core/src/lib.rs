@@ -1,4 +1,4 @@
-//! The core of Oncewire: all protocol logic, without I/O.
+//! The core of Oncewire: sessions, hubs and the log, without I/O.
 //!
 //! This crate keeps Oncewire's promise. Once the gateway has acknowledged a message, each member of the group gets the
 //! message exactly once and in order, even if connections drop or the gateway crashes. The crate `oncewire` connects
@@ -42,7 +42,8 @@
 //! session still needs (R13).
 //!
 //! The promise has exceptions. It holds only for a session with a reliable subprotocol, and only until that session
-//! ends, for example because its outbox overflows (R9). A message is skipped once its time to live has run out. A
+//! ends, for example because its outbox overflows (R9). A message is skipped once its time to live has run out, and
+//! a `latest` message once its publisher's next one to that group has replaced it. A
 //! publisher that sets `noEcho` does not get its own message. Only a durable store keeps the log through a crash. If
 //! the store loses records, the gateway ends the sessions, so that their clients notice the loss (R12).
 //!
@@ -51,7 +52,6 @@
 //!
 //! # Modules
 //!
-//! * [`wire`]: encodes and decodes client messages; defines limits, error names and close codes.
 //! * [`filter`]: the filter language, evaluated against one session.
 //! * [`log`]: records, checkpoints and their stable encoding, independent of where they are stored.
 //! * [`session`]: the parts of a session that need no hub, such as its outbox and its queue of requests.
@@ -59,10 +59,9 @@
 //! * [`driver`]: sequences the appends, reads and checkpoints of a hub, and the reads and writes of a
 //!   socket.
 //! * [`cluster`]: detects which gateways are alive, and whether this gateway is isolated or lags.
-//! * [`client`]: the client side of the protocol: resume, sequence acks and resending.
 //!
-//! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, `cluster -> log`, `client -> wire`.
-//! `client` and `wire` are in the crate `oncewire-common`, so that a client needs nothing else.
+//! Imports run one way: `driver -> hub -> session -> log -> {filter, wire}`, and `cluster -> log`.
+//! The [`wire`] formats are in the crate `oncewire-protocol`, so that a client needs nothing of the core.
 //!
 //! # Terms
 //!
@@ -231,7 +230,7 @@
 //!
 //! When an outbox overflows, its session ends, with a record and close code 1008. If the session leaves a
 //! tombstone, and its resumed socket has had no message yet, the socket is cut instead. An outbox never drops an
-//! individual message to make space.
+//! individual message to make space. Only a newer `latest` message replaces an older one, as part of the fold.
 //!
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
 //! charged to a principal: the session's user, or else the client's address. Above the budget, the
@@ -242,7 +241,8 @@
 //! released. When the pool is full, its largest holder waits, is refused, or loses its own entries. The others
 //! may exceed the capacity by a third of that holder's lead over them ([`session::Pool`] has the exact rule).
 //! The fold ranks the holders of message ids and history within the hub, from the log alone. A full history drops the
-//! hub's oldest message instead, while no principal or group holds more than an eighth of it.
+//! hub's oldest message instead, while no principal or group holds more than an eighth of it. While the history of all hubs
+//! fills its pool, new messages make the largest hubs drop their oldest, by a record.
 //!
 //! A session whose `Ended` record cannot be appended is doomed. Its socket is closed, and the append is
 //! retried. Its outbox is freed, unless the log is shared. Attempts to resume it are left undecided (R10),
@@ -265,7 +265,7 @@
 //! ## R11: There is only one fold
 //!
 //! Live delivery, resume, restart and takeover by another gateway all apply records with the same code. The
-//! crate `tests/checker`, which verifies what clients sent and received, shares none of that code, so it
+//! crate `tests/tools/checker`, which verifies what clients sent and received, shares none of that code, so it
 //! can't repeat a bug of the fold.
 //!
 //! ## R12: Lost history is detected
@@ -378,4 +378,4 @@ pub mod hub;
 pub mod log;
 pub mod session;
 
-pub use oncewire_common::{client, wire};
+use oncewire_protocol::wire;

@@ -1,4 +1,4 @@
-//! The helpers that the wire types need for their stored encoding. `oncewire-protocol` has the others.
+//! The helpers that the wire types need for their stored encoding. `oncewire-core` has the others.
 
 use minicbor::decode::Error;
 use minicbor::encode::{self, Write};
@@ -53,6 +53,11 @@ macro_rules! stored_as_text {
     };
 }
 pub use stored_as_text;
+
+/// For `skip_if` on a flag that is usually false.
+pub fn is_false(flag: &bool) -> bool {
+    !flag
+}
 
 /// Stores `Bytes` as a byte string. Decoding copies them, so that a message that stays in memory
 /// does not keep the whole stored buffer alive.

@@ -1,7 +1,7 @@
-//! The part of Oncewire's core that the gateway and the Rust client have in common: the [`wire`] formats, and the
-//! [`client`] side of the protocol. `oncewire-protocol` re-exports both.
+//! What the gateway and the Rust client have in common: the [`wire`] formats with their limits, error names and close
+//! codes, and the state machine of a [`client`], which resumes, acknowledges and resends.
 //!
-//! Like the rest of the core, this crate uses no async runtime, sockets, files, clock or randomness.
+//! Like `oncewire-core`, this crate uses no async runtime, sockets, files, clock or randomness.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 

@@ -378,6 +378,7 @@ fn upstream() -> impl Strategy<Value = Upstream> {
                     ack_id,
                     no_echo,
                     ttl_seconds,
+                    is_latest: false,
                 }
             }),
         (event(), payload(), metadata(), ack_id()).prop_map(

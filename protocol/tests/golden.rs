@@ -214,6 +214,7 @@ fn published_message(encoding_name: &str, frame: &Frame) -> Message {
             metadata,
             revision: None,
             part: 0,
+            is_separate: false,
             detail: None,
         },
         other => panic!("{other:?}"),

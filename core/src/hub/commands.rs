@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use super::apply::recipients::{candidates, selected_where};
 use super::base::config::HubConfig;
 use super::base::ids::CommandId;
+use super::base::messages::MessageSource;
 use super::base::proposals::Purpose;
 use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use super::features::Features;
@@ -32,7 +33,7 @@ use crate::filter::Filter;
 use crate::log::{
     Audience, Body, CommandRecord, CommandRefusal, IdempotencyKey, MessageRecord, Offset,
     Permission, Producer, ProducerEpoch, Record, Revocation, RewindError, RewindPlan, Selection,
-    Sent, SessionRecord, UserHash,
+    Sent, SessionRecord, SubscriptionRecord, UserHash,
 };
 use crate::session::{
     Account, Charge, MemoryBudget, PermissionError, Principal, Rejection, group_name_bytes,
@@ -70,10 +71,8 @@ pub fn execute(ctx: &mut LiveContext, features: &mut Features, command: Command)
             return respond_without_record(ctx, command, outcome);
         }
     }
-    if let Action::Add { groups, .. } = &action
-        && !ctx.state.rules.are_presence_suffixes_valid(groups)
-    {
-        return respond(ctx, command, Err(CommandError::NoPresenceRule));
+    if let Err(error) = check_support(ctx, &action) {
+        return respond(ctx, command, Err(error));
     }
     let reservation = match reserve_memory(ctx, &action) {
         Ok(reservation) => reservation,
@@ -112,6 +111,8 @@ pub fn execute(ctx: &mut LiveContext, features: &mut Features, command: Command)
         let full = BacklogFull {
             created: reached.subscription.created(),
             limit: reached.limit,
+            is_separable: MessageSource::published_by(&body)
+                .is_some_and(MessageSource::is_separable),
         };
         return respond(ctx, command, Err(CommandError::BacklogFull(full)));
     }
@@ -141,6 +142,22 @@ pub fn execute(ctx: &mut LiveContext, features: &mut Features, command: Command)
             _memory: reservation,
         },
     );
+}
+
+/// Fails if the action needs a record version or a presence rule that the hub does not have.
+fn check_support(ctx: &LiveContext, action: &Action) -> Result<(), CommandError> {
+    if let Action::Append(Body::Subscription(SubscriptionRecord::Purged(purged))) = action
+        && purged.needs_second_version()
+        && !ctx.role.allows_second_version(ctx.state)
+    {
+        return Err(CommandError::Unavailable);
+    }
+    if let Action::Add { groups, .. } = action
+        && !ctx.state.rules.are_presence_suffixes_valid(groups)
+    {
+        return Err(CommandError::NoPresenceRule);
+    }
+    Ok(())
 }
 
 /// Returns the outcome of the command whose record has been read back.
@@ -560,6 +577,9 @@ fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>)
             | Body::Command(CommandRecord::Removed { selection, .. }) = &mut body
             {
                 set_groups_tested_at(ctx, selection);
+            }
+            if let Body::Message(MessageRecord::Sent(sent)) = &mut body {
+                sent.is_latest = sent.is_latest && ctx.role.allows_second_version(ctx.state);
             }
             body
         }

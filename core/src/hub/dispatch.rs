@@ -96,6 +96,10 @@ impl Dispatcher<'_> {
             eviction,
             ..
         } = self;
+        if !was_live {
+            // An earlier boot has counted what a replay replaces.
+            ctx.stats.replaced = 0;
+        }
         if ctx.role.is_live() && !was_live {
             eviction.start(ctx, features.wakeups());
             end::propose_restored_ends(ctx);

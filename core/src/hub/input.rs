@@ -95,6 +95,8 @@ pub enum Input {
     SetNotifyDisconnected(bool),
     /// Sets the clients' rate limits.
     SetRateLimits(Box<RateLimits>),
+    /// Sets `HubConfig::is_rule_change_waiting`.
+    SetRuleChangeWaiting(bool),
     /// Sets the epoch of the hub's log, which is part of every position. Pass this input before any socket or
     /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
@@ -344,6 +346,12 @@ pub enum Action {
     Empty,
 }
 
+impl From<Transaction> for Action {
+    fn from(transaction: Transaction) -> Self {
+        Self::Append(Body::Message(MessageRecord::Transaction(transaction)))
+    }
+}
+
 impl Action {
     /// Returns the action that closes all sessions ahead of [`Action::Empty`].
     ///
@@ -364,12 +372,11 @@ impl Action {
     /// Sends several messages and settles deliveries, all or nothing. The settlements must have passed
     /// [`Settlement::validate_all`].
     pub fn transact(items: Vec<TransactionItem>, settlements: Vec<Settlement>) -> Self {
-        let transaction = Transaction {
+        Self::from(Transaction {
             items,
             settlements,
             ..Transaction::default()
-        };
-        Self::Append(Body::Message(MessageRecord::Transaction(transaction)))
+        })
     }
 
     /// Ends a group's open streams that have this id, and completes the jobs that they answer. If there is none, the
@@ -535,6 +542,9 @@ pub enum EventError {
     /// None of the hub's handlers accepts the event.
     #[error("no event handler is configured for this event")]
     NoHandler,
+    /// The event's metadata can't be sent as HTTP headers, so no handler was called.
+    #[error("the event's metadata can't be sent as headers")]
+    InvalidMetadata,
     /// The handler has reached its limit of calls in flight.
     #[error("the event handler is busy")]
     Busy,

@@ -233,6 +233,9 @@ impl Hub {
             },
             Input::Evict(connection_id) => sessions::expiry::expire_early(ctx, &connection_id),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
+            Input::SetRuleChangeWaiting(is_waiting) => {
+                self.config.is_rule_change_waiting = is_waiting
+            }
             Input::SetEpoch(epoch) => {
                 features.on_epoch(ctx);
                 self.epoch = epoch;

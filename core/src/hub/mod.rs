@@ -81,7 +81,7 @@ pub use input::{
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, NewToken, OpenRequest, PullRequest, ResumeOptions,
     ResumeRequest, SessionHandle, SocketEnd,
 };
-pub use inspect::list::{GroupMember, LIST_PAGE_MAX, ListPage, SessionSummary};
+pub use inspect::list::{GroupMember, LIST_PAGE_MAX, ListPage, SessionDetails, SessionSummary};
 pub use machine::Hub;
 pub use output::{
     Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, PullResult,

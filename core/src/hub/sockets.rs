@@ -34,7 +34,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         has_waited,
     } = request;
     let NewSession {
-        identity,
+        mut identity,
         roles,
         groups,
         reconnection_token: token,
@@ -75,6 +75,10 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     };
     let ack_window_size = ctx.config.ack_window_ids;
     let retention_seconds = ctx.config.session_retention_seconds;
+    identity.is_hidden = roles
+        .iter()
+        .any(|role| role == SessionIdentity::HIDDEN_ROLE)
+        && ctx.role.allows_second_version(ctx.state);
     let roles = roles.into();
     let opened = Opened {
         identity,

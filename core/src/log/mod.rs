@@ -51,7 +51,7 @@ pub use checkpoint::{
     REVOCATIONS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RemovalNotice,
     Removals, RequestKind, RequestPage, RequestRange, RequestsCheckpoint, Resignation,
     RetainedLogCheckpoint, RevocationsCheckpoint, RulesCheckpoint, SequenceIdGenerator,
-    SessionCheckpoint, Start, StoredRun, SubscriptionCheckpoint, SubscriptionCounts,
+    SessionCheckpoint, Start, StoredLatest, StoredRun, SubscriptionCheckpoint, SubscriptionCounts,
     SubscriptionDefinition, SubscriptionsCheckpoint, TokenCheckpoint, TombstoneCheckpoint, Worker,
     chunk_of, decode_history_page, decode_requests, decode_revocations, encode_history_page,
     encode_requests, encode_revocations,
@@ -70,20 +70,20 @@ pub use records::{
     EndReason, EndedStream, EventId, EventSubject, FIRST_RECORD_VERSION, Fingerprint,
     FingerprintExpiry, HandlerReply, HandlerState, Handoff, HealthStatus, Heartbeat, HeldMessage,
     HistoryRecord, HistoryRule, IdempotencyKey, IdentifiedMessage, Import, Invoked, IssueTime, Key,
-    LogRetention, Loss, MESSAGE_ID_KEY, MemberState, MessageIdRules, MessageKey, MessageRecord,
-    MessageState, NewPage, NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus,
-    NotificationKey, NotificationsSent, OPEN_MESSAGES_MAX, OpenStream, OpenStreamsById, Opened,
-    PRESENCE_SUFFIX, Paged, PartSet, Permission, PresenceEventRule, PresenceKind, PresenceMessage,
-    PresenceNotification, PresenceRule, Producer, ProducerEpoch, ProducerName, Published,
-    Publisher, PurgeTarget, Purged, QueuedMessage, RECORD_VERSION, Record, RecordError,
+    LatestPublisher, LogRetention, Loss, MESSAGE_ID_KEY, MemberState, MessageIdRules, MessageKey,
+    MessageRecord, MessageState, NewPage, NodeGone, NodeName, NodeNameError, NodeStarted,
+    NodeStatus, NotificationKey, NotificationsSent, OPEN_MESSAGES_MAX, OpenStream, OpenStreamsById,
+    Opened, PRESENCE_SUFFIX, Paged, PartSet, Permission, PresenceEventRule, PresenceKind,
+    PresenceMessage, PresenceNotification, PresenceRule, Producer, ProducerEpoch, ProducerName,
+    Published, Publisher, PurgeTarget, Purged, QueuedMessage, RECORD_VERSION, Record, RecordError,
     RememberedStream, Renewal, Replayed, Report, RequestDigest, RequestParts, ReserveClass,
-    Revocation, RewindPlan, RewindStart, Rules, Seen, Selection, Sent, SessionIdentity,
-    SessionRecord, SessionToken, Settlement, SettlementError, Stream, StreamChange, StreamMark,
-    StreamOwner, Streamed, SubscriptionChange, SubscriptionError, SubscriptionRecord,
-    SubscriptionSettings, SubscriptionStart, TokenStamp, Transaction, TransactionItem, UserHash,
-    WebhookRecord, WorkerChange,
+    Revocation, RewindPlan, RewindStart, Rules, SECOND_VERSION, Seen, Selection, Sent,
+    SessionIdentity, SessionRecord, SessionToken, Settlement, SettlementError, Stream,
+    StreamChange, StreamMark, StreamOwner, Streamed, SubscriptionChange, SubscriptionError,
+    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, TokenStamp, Transaction,
+    TransactionItem, UserHash, WebhookRecord, WorkerChange,
 };
-pub use rewind::{Continuation, REWIND_MESSAGES_MAX, Rewind, RewindError};
+pub use rewind::{Continuation, REWIND_MESSAGES_MAX, Rewind, RewindError, WAITING_RULES_ADVICE};
 
 use std::cell::LazyCell;
 use std::fmt;

@@ -149,6 +149,10 @@ impl fmt::Display for Rewind {
     }
 }
 
+/// The advice in an error about a missing rule, while the configuration has rules that the hub has not adopted.
+pub const WAITING_RULES_ADVICE: &str =
+    "a change of the hub's rules is waiting, which `oncewire rules apply --dry-run` shows";
+
 /// The reason why a join is refused because of its rewind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RewindError {
@@ -167,6 +171,9 @@ pub enum RewindError {
          gateway's configuration"
     )]
     NoHistory,
+    /// Like `NoHistory`, while the configuration has rules that the hub has not adopted.
+    #[error("the group keeps no history yet: {WAITING_RULES_ADVICE}")]
+    NoHistoryYet,
     /// The messages after a position exceed a rewind's share of the session's outbox, by count or by bytes.
     #[error(
         "the rewind would take more than half of the free space in the connection's outbox, or its last quarter"

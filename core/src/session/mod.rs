@@ -31,9 +31,9 @@ pub use memberships::{
     Memberships, group_name_bytes, is_within_group_limits, member_metadata_bytes, membership_bytes,
 };
 pub use memory::{
-    Abort, Account, Charge, EvictionCandidate, EvictionParticipant, EvictionWork, Holdings, HubId,
-    MemoryBudget, MemoryCharge, PartialCharge, Pool, Principal, Ranking, SessionCharge, Usage,
-    UsageReport, history_pool_bytes,
+    Abort, Account, Charge, EvictionCandidate, EvictionParticipant, EvictionWork, HistoryShare,
+    Holdings, HubId, MemoryBudget, MemoryCharge, PartialCharge, Pool, Principal, Ranking,
+    SessionCharge, Usage, UsageReport, history_pool_bytes,
 };
 pub use outbox::{
     AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, ClientState, CloseRequest,
@@ -41,7 +41,9 @@ pub use outbox::{
     Outbox, Ping, ReaderEvent, SentItem, SessionCounters, SessionTotals, SharedMessage,
     SharedOutbox, SocketTimes, TransmitStatus,
 };
-pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
+pub use permissions::{
+    GroupPattern, PermissionError, Permissions, RoleNames, permission_entry_bytes,
+};
 pub use rates::{Bucket, RATE_WAIT_MS_MAX, Rate, RateLimits, Throttle, ThrottleStatus, UserRates};
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{

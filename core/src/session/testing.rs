@@ -44,6 +44,7 @@ pub(crate) fn text_message(payload: &str) -> Message {
         metadata: Metadata::default(),
         revision: None,
         part: 0,
+        is_separate: false,
         detail: None,
     }
 }

@@ -50,6 +50,9 @@ pub enum Upstream {
         /// The time after which the message is no longer sent or resent to receivers, in seconds, up to 300.
         /// With the default of 0 the message does not expire.
         ttl_seconds: u16,
+        /// If true, the message replaces the session's earlier such message to this group, for each receiver that has not
+        /// acknowledged that one. An Oncewire extension.
+        is_latest: bool,
     },
     /// Publishes several messages, settles deliveries from subscriptions, and acknowledges messages that the
     /// client has received, all or nothing. An Oncewire extension.
@@ -174,7 +177,7 @@ pub struct TransactionMessage {
 
 impl TransactionMessage {
     /// Returns the request that publishes this message on its own, outside a transaction.
-    pub fn into_request(self, ack_id: Option<AckId>) -> Upstream {
+    pub fn into_request(self, ack_id: Option<AckId>, is_latest: bool) -> Upstream {
         Upstream::SendToGroup {
             group: self.group,
             payload: self.payload,
@@ -182,6 +185,7 @@ impl TransactionMessage {
             ack_id,
             no_echo: self.no_echo,
             ttl_seconds: self.ttl_seconds,
+            is_latest,
         }
     }
 }
@@ -506,6 +510,10 @@ pub struct Message {
     /// or a stream has several messages in one record. It is 0 without a revision. An Oncewire extension.
     #[n(5)]
     pub part: u32,
+    /// True if the message shares its record with others only to save time, so that a page of history may end after
+    /// it. Set only in history, and never sent.
+    #[cbor(n(6), skip_if = "cbor::is_false")]
+    pub is_separate: bool,
 }
 
 /// The fields that only some kinds of message have.
@@ -555,6 +563,7 @@ impl Message {
             revision: None,
             detail: None,
             part: 0,
+            is_separate: false,
         }
     }
 

@@ -191,8 +191,10 @@ impl Metadata {
             start = end;
             part
         };
-        ends.chunks_exact(2)
-            .map(move |ends| (next_part(ends[0]), next_part(ends[1])))
+        let (pairs, _) = ends.as_chunks();
+        pairs
+            .iter()
+            .map(move |&[key_end, value_end]| (next_part(key_end), next_part(value_end)))
     }
 
     /// Returns the value of the first key, in key order, that equals `key` apart from ASCII case.

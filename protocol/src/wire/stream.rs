@@ -26,7 +26,7 @@ pub enum StreamAction {
     /// An attempt to open a stream in a way that the gateway refuses. A client opens a stream with a
     /// `sendToGroup` request that has a `stream` property and no data. This variant stands for:
     ///
-    /// * such a request that does have data
+    /// * such a request that does have data, or has `latest`
     /// * an `event` or `invoke` request with a `stream` property
     ///
     /// The variant does not record which it was. Encoding it always produces an `event` request.

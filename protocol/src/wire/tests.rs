@@ -262,6 +262,7 @@ fn a_malformed_tombstone_is_not_taken_for_an_empty_one() {
 }
 
 #[test]
+#[expect(clippy::single_range_in_vec_init, reason = "it is a list of ranges")]
 fn a_tombstone_covers_the_ids_from_known_from_up_to_its_end() {
     let end = limits::TOMBSTONE_ACK_ID_END;
     let tombstone = Tombstone {
@@ -292,6 +293,7 @@ fn only_a_joined_message_has_parts() {
             metadata: Metadata::default(),
             revision: None,
             part: 0,
+            is_separate: false,
             detail: Some(Box::new(MessageDetail::Stream(part))),
         };
         let entry = json::encode_rest_message(&message, "");

@@ -96,6 +96,7 @@ impl Fixture {
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
                 address: None,
+                is_hidden: false,
             },
             roles: vec![
                 "webpubsub.joinLeaveGroup".to_owned(),
@@ -148,6 +149,7 @@ impl Fixture {
                 ack_id: Some(ack_id),
                 no_echo: false,
                 ttl_seconds: 0,
+                is_latest: false,
             };
             Request { message, bytes }
         };

@@ -59,6 +59,8 @@ pub struct HubConfig {
     pub response_bytes_max: usize,
     /// The key of the indexes that find sessions and groups. A hub that serves clients needs a random one.
     pub hash_key: HashKey,
+    /// True while the configuration has rules that the hub can't adopt by itself. It only changes the advice in errors.
+    pub is_rule_change_waiting: bool,
 }
 
 /// An ack id keeps its fingerprint while either limit covers it, and the session's ack window has room. Without one,
@@ -102,6 +104,7 @@ impl Default for HubConfig {
             closes_on_event_failure: false,
             response_bytes_max: 1 << 20,
             hash_key: HashKey::default(),
+            is_rule_change_waiting: false,
         }
     }
 }

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Assigned, Audience, Body, ClientKey, HandlerReply, MessageRecord, MessageRef, PresenceMessage,
-    Published, Selection, Sent, Streamed, Time, Transaction,
+    Assigned, Audience, Body, ClientKey, HandlerReply, LatestPublisher, MessageRecord, MessageRef,
+    PresenceMessage, Published, Selection, Sent, Streamed, Time, Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
@@ -155,6 +155,25 @@ impl<'a> MessageSource<'a> {
         })
     }
 
+    /// Returns the publisher, if the message replaces that publisher's earlier one.
+    #[inline]
+    pub fn latest_publisher(self) -> Option<LatestPublisher> {
+        match self {
+            Self::Published(published) if published.is_latest => published
+                .publisher
+                .as_ref()
+                .map(LatestPublisher::of_session),
+            Self::Sent(sent) if sent.is_latest => Some(LatestPublisher::APPLICATION),
+            Self::Published(_)
+            | Self::Sent(_)
+            | Self::Presence(_)
+            | Self::Reply(_)
+            | Self::Transaction(_)
+            | Self::Streamed(_)
+            | Self::Assigned(_) => None,
+        }
+    }
+
     /// Returns the group of a send that has a filter or exclusions.
     pub fn partly_addressed_group(self) -> Option<&'a GroupName> {
         if let Self::Sent(sent) = self
@@ -164,6 +183,11 @@ impl<'a> MessageSource<'a> {
             return Some(group);
         }
         None
+    }
+
+    /// Returns true for several messages that only share a record to save time: see [`Transaction::is_separate`].
+    pub fn is_separable(self) -> bool {
+        matches!(self, Self::Transaction(all) if all.is_separate && all.items.len() > 1)
     }
 
     /// Returns the client that has published the message at index `part` with `noEcho`, if its session was extended.

@@ -156,6 +156,23 @@ pub struct RefusedRequest {
 }
 
 impl RefusedRequest {
+    /// Describes a refused connection. `request` is `connect` or `resume`, and `id` is empty unless it names a session.
+    pub fn of_connection(
+        time: Time,
+        (id, user): (&str, Option<&str>),
+        request: &'static str,
+        error: &AckError,
+    ) -> Self {
+        Self {
+            time,
+            count: 1,
+            connection_id: ConnectionId::new(&shorten(id)),
+            user: user.map(shorten),
+            request: RequestSummary::new(request, []),
+            error: AckError::new(error.name, shorten(&error.message)),
+        }
+    }
+
     fn has_kind_of(&self, other: &Self) -> bool {
         self.error.name == other.error.name && self.request.name == other.request.name
     }
@@ -165,7 +182,11 @@ impl RefusedRequest {
     }
 
     fn repeats(&self, other: &Self) -> bool {
-        self.has_kind_and_user_of(other) && self.request == other.request
+        // Only the message says why a connection was refused.
+        let is_connection = matches!(self.request.name, "connect" | "resume");
+        self.has_kind_and_user_of(other)
+            && self.request == other.request
+            && (!is_connection || self.error.message == other.error.message)
     }
 }
 

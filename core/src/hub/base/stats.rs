@@ -126,6 +126,8 @@ pub struct Stats {
     pub rewinds_compacted: u64,
     /// Messages that were pruned from history because of the hub's byte limit. Every gateway counts these.
     pub history_evicted: u64,
+    /// `latest` messages that newer ones replaced before this gateway had sent them, counted for each session.
+    pub replaced: u64,
     /// The starts, parts and ends of streams whose records took effect.
     pub streams: StreamStats,
     /// The subscriptions that have new dead letters, each with the cause of one. A name may be repeated.

@@ -34,6 +34,7 @@ impl Hub {
             chunk.ended_counts = None;
             for session in &mut chunk.sessions {
                 session.unacknowledged.clear();
+                session.latest.clear();
                 session.removals.clear();
                 session.unconfirmed.clear();
                 session.counts = Default::default();

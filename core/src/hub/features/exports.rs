@@ -7,6 +7,7 @@ pub use super::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryVie
 pub use super::history::listing::{
     Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
 };
+pub use super::history::losses::LossSearch;
 pub use super::history::reader::ReaderStart;
 pub use super::invocations::RUNNING_INVOCATIONS_MAX;
 pub use super::invocations::session::{INVOCATION_IDS_MAX, RESPONSES_BYTES_MAX, RESPONSES_MAX};

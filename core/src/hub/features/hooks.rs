@@ -122,6 +122,7 @@ impl Features {
 
     pub fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
         each_feature!(feature in &mut self => feature.after_batch(ctx, batch));
+        self.history.update(ctx, batch, self.ack_floor.queue());
     }
 
     pub fn after_input(&mut self, ctx: &mut LiveContext) {

@@ -8,6 +8,7 @@ use std::task::Waker;
 
 use super::history::check::RewindCheck;
 use super::history::{positions, rewind};
+pub use super::subscriptions::extensions::extension_of;
 use super::{
     Features, HubState, ack_floor, fingerprints, invocations, presence, reports, retry_guard,
     streams, subscriptions, tokens, tombstones, transactions, webhooks,
@@ -202,6 +203,7 @@ impl Features {
             | Input::CallDone { .. }
             | Input::Evict(_)
             | Input::SetRateLimits(_)
+            | Input::SetRuleChangeWaiting(_)
             | Input::SetEpoch(_)
             | Input::SetClockOffset(_)
             | Input::Erase

@@ -12,7 +12,7 @@ use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::input::Action;
 use crate::log::{
     Body, Configured, HistoryRule, HubCheckpoint, MessageIdRules, Offset, PRESENCE_SUFFIX,
-    PresenceRule, Rules, RulesCheckpoint, Sent,
+    PresenceRule, Rules, RulesCheckpoint, Sent, WAITING_RULES_ADVICE,
 };
 use crate::session::GroupPattern;
 use crate::wire::{AckError, ErrorName, GroupName};
@@ -94,6 +94,13 @@ impl HubRules {
     #[inline]
     pub fn configured_offset(&self) -> Option<Offset> {
         self.configured_offset
+    }
+
+    /// Parses rules that are not in force.
+    pub fn parse(rules: Rules) -> Self {
+        let mut parsed = Self::default();
+        parsed.replace(rules);
+        parsed
     }
 
     /// Sets the rules, and returns the old ones.
@@ -188,18 +195,26 @@ impl HubRules {
     ///
     /// # Errors
     /// Fails if the name ends in [`PRESENCE_SUFFIX`], but no rule makes it a companion group.
-    /// Its members would wait for presence messages that never come.
-    pub fn check_presence_suffix(&self, group: &GroupName) -> Result<(), AckError> {
+    /// Its members would wait for presence messages that never come. `is_change_waiting` only changes the advice.
+    pub fn check_presence_suffix(
+        &self,
+        group: &GroupName,
+        is_change_waiting: bool,
+    ) -> Result<(), AckError> {
         let Some(watched) = group.as_str().strip_suffix(PRESENCE_SUFFIX) else {
             return Ok(());
         };
         if self.presence_rule(watched).is_some() {
             return Ok(());
         }
-        let message = format!(
-            "Group '{watched}' has no presence rule, so it can't be watched. Add a \
-             [[hubs.\"NAME\".presence]] section with groups = \"{watched}\" to the gateway's configuration."
-        );
+        let message = if is_change_waiting {
+            format!("Group '{watched}' has no presence rule yet: {WAITING_RULES_ADVICE}.")
+        } else {
+            format!(
+                "Group '{watched}' has no presence rule, so it can't be watched. Add a \
+                 [[hubs.\"NAME\".presence]] section with groups = \"{watched}\" to the gateway's configuration."
+            )
+        };
         Err(AckError::new(ErrorName::BadRequest, message))
     }
 
@@ -207,7 +222,7 @@ impl HubRules {
     pub fn are_presence_suffixes_valid(&self, groups: &[GroupName]) -> bool {
         groups
             .iter()
-            .all(|group| self.check_presence_suffix(group).is_ok())
+            .all(|group| self.check_presence_suffix(group, false).is_ok())
     }
 
     pub fn message_ids(&self) -> Option<&MessageIdRules> {
@@ -267,8 +282,8 @@ pub struct WantedRules {
     pub rules: Rules,
     /// True if all running gateways are configured with the same rules.
     pub is_agreed: bool,
-    /// True if the rules may change even if that deletes data (see [`Rules::loses_data_to`]).
-    /// Otherwise an operator must confirm such a change.
+    /// True if the rules may change although [`Rules::loses_data_to`] says that this can delete data, as when the hub
+    /// has none of that data. Otherwise an operator must confirm such a change.
     pub may_delete: bool,
 }
 
@@ -356,11 +371,7 @@ impl Rules {
 
     /// Returns true if history or the retained log keeps the message, so that it can be read later.
     pub fn keeps(&self, sent: &Sent) -> bool {
-        let has_history = |group: &str| {
-            let mut parsed = HubRules::default();
-            parsed.replace(self.clone());
-            parsed.history_rule(group).is_some()
-        };
+        let has_history = |group: &str| HubRules::parse(self.clone()).history_rule(group).is_some();
         let mut groups = MessageSource::Sent(sent).group_parts();
         groups.any(|(_, group)| self.log_retention.is_some() || has_history(group.as_str()))
     }

@@ -50,6 +50,7 @@ pub fn validate(
         sequence_id,
         settlements,
         client: batch.session.features.unechoed_client(has_no_echo),
+        is_separate: false,
     })))
 }
 
@@ -84,6 +85,7 @@ fn into_item(message: TransactionMessage) -> TransactionItem {
             ttl_seconds,
             payload,
             metadata,
+            is_latest: false,
         },
         no_echo,
     }

@@ -253,7 +253,16 @@ impl Notifications {
 impl EventError {
     /// Returns the ack error for the client. As in Azure Web PubSub, it reveals no details of the failure.
     pub(in crate::hub) fn to_ack_error(self) -> AckError {
+        let name = if self == Self::InvalidMetadata {
+            ErrorName::BadRequest
+        } else {
+            ErrorName::InternalServerError
+        };
         let message = match self {
+            Self::InvalidMetadata => {
+                "An event's metadata is sent as HTTP headers, so a value may not have a line break or another \
+                 control character."
+            }
             Self::NoHandler => "No event handler is configured for this event.",
             Self::Busy => {
                 "The event handler is busy. The event may be sent again with the same ack id."
@@ -263,7 +272,7 @@ impl EventError {
             }
         };
         AckError {
-            name: ErrorName::InternalServerError,
+            name,
             message: message.to_owned(),
         }
     }
@@ -273,7 +282,7 @@ impl EventError {
         match self {
             Self::NoHandler => Close::NO_EVENT_HANDLER,
             Self::Busy => Close::EVENT_HANDLER_BUSY,
-            Self::Failed | Self::UnusableResponse => Close::EVENT_FAILED,
+            Self::InvalidMetadata | Self::Failed | Self::UnusableResponse => Close::EVENT_FAILED,
         }
     }
 }

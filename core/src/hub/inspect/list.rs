@@ -7,13 +7,28 @@ use std::ops::Bound;
 
 use crate::hub::machine::Hub;
 use crate::hub::state::session::{Phase, Session};
-use crate::log::{MemberState, NodeCheckpoint, NodeName};
-use crate::session::{ClientState, Outbox, Principal, SessionTotals, SocketTimes};
+use crate::log::{MemberState, NodeCheckpoint, NodeName, SessionToken};
+use crate::session::{ClientState, Outbox, Principal, RoleNames, SessionTotals, SocketTimes};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`
 /// has no such limit: each call visits all of the group's members.
 pub const LIST_PAGE_MAX: usize = 512;
+
+/// What an operator sees of one session.
+#[derive(Debug, Clone)]
+pub struct SessionDetails {
+    /// What a listing has too.
+    pub summary: SessionSummary,
+    /// Up to [`LIST_PAGE_MAX`] of its groups.
+    pub groups: Vec<GroupName>,
+    /// What it may do.
+    pub permissions: RoleNames,
+    /// Its access token.
+    pub token: SessionToken,
+    /// True if a revocation has suspended it.
+    pub is_revoked: bool,
+}
 
 /// One page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +85,7 @@ pub struct SessionSummary {
 
 impl Hub {
     /// Returns up to `count_max` of a group's members, in connection id order, starting after the id `after`.
-    /// Sessions that are finishing their last requests or ending are left out.
+    /// Sessions that are hidden, finishing their last requests or ending are left out.
     pub fn list_members(
         &self,
         group: &GroupName,
@@ -82,7 +97,7 @@ impl Hub {
             .keys_in_group(group.as_str())
             .map(|key| &self.sessions[key]);
         let mut rows: Vec<_> = sessions
-            .filter(|session| session.phase == Phase::Live)
+            .filter(|session| session.phase == Phase::Live && !session.identity.is_hidden)
             .filter(|session| Some(&session.identity.connection_id) > after)
             .collect();
         if rows.len() > count_max {
@@ -136,13 +151,16 @@ impl Hub {
     }
 
     /// Returns a session's summary and up to `LIST_PAGE_MAX` of its groups, or `None` if it does not exist.
-    pub fn describe_session(
-        &self,
-        connection_id: &ConnectionId,
-    ) -> Option<(SessionSummary, Vec<GroupName>)> {
+    pub fn describe_session(&self, connection_id: &ConnectionId) -> Option<SessionDetails> {
         let session = &self.sessions[self.sessions.key_of(connection_id)?];
-        let groups = session.groups.iter().take(LIST_PAGE_MAX).cloned().collect();
-        Some((self.summary(session, &self.nodes()), groups))
+        let token = &session.features.token;
+        Some(SessionDetails {
+            summary: self.summary(session, &self.nodes()),
+            groups: session.groups.iter().take(LIST_PAGE_MAX).cloned().collect(),
+            permissions: session.permissions.to_role_names(),
+            token: *token.current(),
+            is_revoked: token.is_suspended_by_revocation(),
+        })
     }
 
     /// Returns the totals over all sessions, without visiting any.

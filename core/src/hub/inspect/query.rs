@@ -1,5 +1,7 @@
 //! Answers the driver's and the application's questions about a hub's current state.
 
+use std::ops::ControlFlow;
+
 use crate::hub::base::holder_counts::HolderCounts;
 use crate::hub::base::ids::{CommandId, SessionKey};
 use crate::hub::base::proposals::Purpose;
@@ -9,6 +11,7 @@ use crate::hub::features::audit;
 use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::history::buffers::{HistorySize, HistoryView};
 use crate::hub::features::history::listing::{PageError, PageReader};
+use crate::hub::features::history::losses::LossSearch;
 use crate::hub::features::history::reader::{self, ReaderStart};
 use crate::hub::features::rules::RulesStatus;
 use crate::hub::features::streams::append::{AppendError, AppendStep, StreamAppend};
@@ -141,6 +144,11 @@ impl Hub {
     /// Returns the size of the hub's history.
     pub fn history_size(&self) -> HistorySize {
         self.state.history.size()
+    }
+
+    /// Continues `search` for one batch. Breaks with true if its rules would cost the history a message.
+    pub fn search_history_loss(&self, search: LossSearch) -> ControlFlow<bool, LossSearch> {
+        search.step(&self.state)
     }
 
     /// Returns true if a presence rule matches the group.

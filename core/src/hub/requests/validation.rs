@@ -86,8 +86,17 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
             metadata,
             no_echo,
             ttl_seconds,
+            is_latest,
             ack_id: _,
-        } => publish(batch, group, payload, metadata, *no_echo, *ttl_seconds)?,
+        } => publish(
+            batch,
+            group,
+            payload,
+            metadata,
+            *no_echo,
+            *ttl_seconds,
+            *is_latest,
+        )?,
         Upstream::JoinGroup {
             group,
             rewind,
@@ -213,6 +222,7 @@ fn publish(
     metadata: &Metadata,
     no_echo: bool,
     ttl_seconds: u16,
+    is_latest: bool,
 ) -> Result<Body, Refusal> {
     batch.require_permission(Permission::SendToGroup, group, "send to group")?;
     let identity = &batch.session.identity;
@@ -225,6 +235,7 @@ fn publish(
         payload: payload.clone(),
         metadata: metadata.clone(),
         client: batch.session.features.unechoed_client(no_echo),
+        is_latest: is_latest && batch.role.allows_second_version(batch.state),
     })))
 }
 
@@ -245,7 +256,7 @@ fn join(
     }
     let rules = &batch.state.rules;
     rules
-        .check_presence_suffix(group)
+        .check_presence_suffix(group, batch.config.is_rule_change_waiting)
         .map_err(Refusal::CannotJoin)?;
     let rewind = history::requests::plan_rewind(batch, group, rewind).map_err(Refusal::Rewind)?;
     let groups_max = batch.config.groups_per_session_max;

@@ -95,10 +95,15 @@ pub fn propose_restored_ends(ctx: &mut LiveContext) {
 pub fn propose_end(
     ctx: &mut LiveContext,
     key: SessionKey,
-    reason: EndReason,
+    mut reason: EndReason,
     attach_offset: Option<Offset>,
     purpose: Purpose,
 ) {
+    // A revoked session waits for a renewal as long as any other for a resume. But the revocation is why it ends.
+    let token = &ctx.sessions[key].features.token;
+    if reason == EndReason::Expired && token.is_suspended_by_revocation() {
+        reason = EndReason::TokenRevoked;
+    }
     let should_notify = ctx.should_notify(ctx.budget.account(ctx.sessions[key].principal()));
     let is_from_leader =
         ctx.sessions[key].ownership.holder.is_none() && ctx.is_responsible_for(key);

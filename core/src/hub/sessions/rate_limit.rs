@@ -13,8 +13,8 @@ use crate::hub::state::session::{LocalState, Phase, Session};
 use crate::session::{Arrival, CloseRequest, RATE_WAIT_MS_MAX, Request, Throttle, ThrottleStatus};
 use crate::wire::{Close, Upstream};
 
-/// Queues a session's requests for execution, in order. Those over the rate limits go to the delay queue.
-/// `arrival` says when and on which socket the requests arrived.
+/// Queues a session's requests for execution, in order. Those over the rate limits go to the delay queue,
+/// which only the extension of a lease can overtake. `arrival` says when and on which socket the requests arrived.
 pub fn queue_requests(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -28,14 +28,21 @@ pub fn queue_requests(
         }
         return;
     }
-    let count = requests.len();
     let user = &session.identity.user_id;
     let throttle = session
         .local
         .throttle
         .get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+    let mut count = 0;
     for request in requests {
-        throttle.push(arrival, request);
+        if let Some((lease, lease_ms)) = routes::extension_of(ctx.state, &request.message)
+            && throttle.exempt_extension(ctx.now, lease, lease_ms)
+        {
+            session.requests.push(arrival, request);
+        } else {
+            throttle.push(arrival, request);
+            count += 1;
+        }
     }
     admit_throttled(ctx, key);
     ctx.stats.throttled += ctx.sessions[key].throttled_count().min(count) as u64;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::context::LiveContext;
 use super::debts::{BatchCost, Debts, FanOut, Grant, MESSAGE_COST, Waits};
 use super::joins::PendingGroups;
+use super::role::Role;
 use super::session::Session;
 use super::table::Groups;
 use crate::hub::base::config::HubConfig;
@@ -29,6 +30,7 @@ pub struct Batch<'a> {
     pub epoch: &'a LogEpoch,
     pub budget: &'a Arc<MemoryBudget>,
     pub state: &'a HubState,
+    pub role: &'a Role,
     pub session: &'a mut Session,
     /// The hub's groups that have members.
     members: &'a Groups,
@@ -119,6 +121,7 @@ impl<'a> Batch<'a> {
             epoch: ctx.epoch,
             budget: ctx.budget,
             state: ctx.state,
+            role: ctx.role,
             session,
             members,
             proposer: ctx.proposer,

@@ -54,11 +54,11 @@ pub fn is_same_burst(record: &Record, next: &Record) -> bool {
     first.publisher == second.publisher && first.groups == second.groups
 }
 
-/// Returns the record's publish if it can be in a burst: it goes to one group, and has no time-to-live.
+/// Returns the record's publish if it can be in a burst: it goes to one group, and can neither expire nor be replaced.
 fn burst_publish(record: &Record) -> Option<&Published> {
     let Body::Message(MessageRecord::Published(published)) = &record.body else {
         return None;
     };
-    let fits = published.groups.len() == 1 && published.ttl_seconds == 0;
+    let fits = published.groups.len() == 1 && published.ttl_seconds == 0 && !published.is_latest;
     fits.then_some(published)
 }

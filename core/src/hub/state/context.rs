@@ -141,7 +141,7 @@ impl<'a> ApplyContext<'a> {
             && let Some(message) = self.build_message(source, part)
         {
             self.effects
-                .deliver(&message, self.sessions.outboxes(recipients));
+                .deliver_from(source, &message, self.sessions.outboxes(recipients));
         }
     }
 
@@ -170,7 +170,7 @@ impl<'a> ApplyContext<'a> {
         };
         let Some(burst) = &mut self.effects.burst else {
             let outboxes = outboxes.filter(|(key, _)| Some(*key) != excluded);
-            return self.effects.deliver(&message, outboxes);
+            return self.effects.deliver_from(source, &message, outboxes);
         };
         drop(outboxes);
         burst.messages.push(Arc::clone(&message));
@@ -336,6 +336,32 @@ impl Effects {
         outboxes: impl Iterator<Item = (SessionKey, &'a SharedOutbox)>,
     ) {
         let socket_count = self.fill_outboxes(outboxes, |outbox| outbox.deliver(message));
+        self.count_delivery(message, socket_count);
+    }
+
+    /// Like `deliver`, for a message of `source`, which may replace an earlier one.
+    #[inline]
+    fn deliver_from<'a>(
+        &mut self,
+        source: MessageSource<'_>,
+        message: &Arc<SharedMessage>,
+        outboxes: impl Iterator<Item = (SessionKey, &'a SharedOutbox)>,
+    ) {
+        let Some(publisher) = source.latest_publisher() else {
+            return self.deliver(message, outboxes);
+        };
+        let mut skipped = 0;
+        let socket_count = self.fill_outboxes(outboxes, |outbox| {
+            let (writer, is_skipped) = outbox.deliver_latest(message, publisher);
+            skipped += u64::from(is_skipped);
+            writer
+        });
+        self.stats.replaced += skipped;
+        self.count_delivery(message, socket_count);
+    }
+
+    #[inline]
+    fn count_delivery(&mut self, message: &SharedMessage, socket_count: usize) {
         self.stats
             .outgoing
             .add(socket_count, socket_count * message.content_bytes());
@@ -373,7 +399,7 @@ impl Effects {
     fn fill_outboxes<'a>(
         &mut self,
         outboxes: impl Iterator<Item = (SessionKey, &'a SharedOutbox)>,
-        deliver: impl Fn(&mut Outbox) -> Option<Waker>,
+        mut deliver: impl FnMut(&mut Outbox) -> Option<Waker>,
     ) -> usize {
         let mut socket_count = 0;
         for (key, outbox) in outboxes {

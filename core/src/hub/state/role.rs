@@ -10,6 +10,7 @@ use crate::hub::features::HubState;
 use crate::hub::output::Output;
 use crate::log::{
     AppendKey, Body, BootId, ClusterRecord, FIRST_RECORD_VERSION, Offset, RECORD_VERSION,
+    SECOND_VERSION,
 };
 
 /// This boot's liveness and leadership, according to the records so far.
@@ -82,6 +83,11 @@ impl Role {
         let in_hub = state.nodes().record_version();
         let in_hub = in_hub.unwrap_or(FIRST_RECORD_VERSION);
         in_hub.min(self.cluster_record_version)
+    }
+
+    /// Returns true if this boot may propose records of [`SECOND_VERSION`]. Until then, it does without their features.
+    pub fn allows_second_version(&self, state: &HubState) -> bool {
+        self.record_version(state) >= SECOND_VERSION
     }
 
     pub fn set_cluster_record_version(&mut self, version: u8) {

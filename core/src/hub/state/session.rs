@@ -262,7 +262,9 @@ impl Session {
         let mut unacknowledged = Vec::new();
         let mut has_revision = Vec::new();
         let mut message_count = 0;
+        let mut latest = Vec::new();
         if is_reliable {
+            latest = outbox.latest_messages();
             for (run, messages) in outbox.unacknowledged_runs() {
                 unacknowledged.push(run);
                 // A change of the rules ends a burst, so either all of its messages have a revision or none has.
@@ -317,6 +319,7 @@ impl Session {
             producer: self.producer(),
             has_revision,
             removals: outbox.removals().cloned().collect(),
+            latest,
             // The features fill in the rest.
             token: Default::default(),
             unconfirmed: Vec::new(),
@@ -369,6 +372,7 @@ impl Session {
         for notice in stored.removals {
             outbox.keep_removal(notice);
         }
+        outbox.restore_latest(&stored.latest);
         let counts = stored.counts;
         let owed = counts.owed;
         outbox.restore_counts(&counts);

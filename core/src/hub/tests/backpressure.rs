@@ -88,6 +88,7 @@ fn refusal(world: &World, limit: BacklogLimit) -> CommandError {
     CommandError::BacklogFull(BacklogFull {
         created: status(world).created,
         limit,
+        is_separable: false,
     })
 }
 

@@ -356,6 +356,8 @@ impl World {
                 );
             }
             session.unacknowledged.drain(..acknowledged);
+            let waiting = unacked_ids(session);
+            session.latest.retain(|value| waiting.contains(&value.id));
             messages.drain(..acknowledged);
             session.counts.acknowledged += acknowledged as u64;
             assert_eq!(restored_messages, messages);

@@ -13,8 +13,8 @@ use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, st
 use crate::hub::features::invocations::session::InvocationStatus;
 use crate::log::{
     AckRecord, AppendKey, Audience, Body, BootId, CHUNKS, ClusterRecord, CommandRecord, Configured,
-    HandlerState, HistoryRecord, Key, MessageRecord, Offset, Permission, Record, RequestDigest,
-    Rules, Selection, Sent, SessionRecord, StreamChange, Streamed, Time, WebhookRecord,
+    HandlerState, Key, MessageRecord, Offset, Permission, Record, RequestDigest, Rules, Selection,
+    Sent, SessionRecord, StreamChange, Streamed, Time, WebhookRecord,
 };
 use crate::session::testing::read_until_idle;
 use crate::session::{MemoryBudget, Principal};
@@ -209,7 +209,10 @@ struct ModelSession {
     user: Option<String>,
     is_closed: bool,
     groups: BTreeSet<GroupName>,
-    deliveries: Vec<String>,
+    /// A replaced message is `None`.
+    deliveries: Vec<Option<String>>,
+    /// The index in `deliveries` of the last `latest` message of each publisher to each group. The application is `None`.
+    values: BTreeMap<(Option<String>, GroupName), usize>,
     acknowledged: usize,
     may_publish: bool,
     state: String,
@@ -396,20 +399,27 @@ impl ModelHub {
 }
 
 impl ModelSession {
-    fn waiting(&self) -> u64 {
-        if self.is_reliable {
-            (self.deliveries.len() - self.acknowledged) as u64
-        } else {
-            0
+    fn waiting(&self) -> Vec<String> {
+        // An unreliable session ends only when its own holder restarts, and this hub has another boot id.
+        if !self.is_reliable {
+            return Vec::new();
+        }
+        let unacknowledged = &self.deliveries[self.acknowledged..];
+        unacknowledged.iter().flatten().cloned().collect()
+    }
+
+    /// Lets the last delivery replace the publisher's earlier `latest` message to the group.
+    fn replace(&mut self, publisher: Option<&str>, group: &GroupName) {
+        let key = (publisher.map(str::to_owned), group.clone());
+        if let Some(earlier) = self.values.insert(key, self.deliveries.len() - 1) {
+            self.deliveries[earlier] = None;
         }
     }
 
     fn deliver(&mut self, payload: &Payload, owed: &mut u64) {
-        self.deliveries.push(format!(
-            "{} {}",
-            sequence_id_at(self.deliveries.len() + 1),
-            text(payload)
-        ));
+        let id = sequence_id_at(self.deliveries.len() + 1);
+        self.deliveries
+            .push(Some(format!("{id} {}", text(payload))));
         *owed += 1;
     }
 
@@ -564,6 +574,9 @@ fn model_fold(log: &Log) -> Outcome {
                             published.no_echo && *member == name && !name.is_empty();
                         if session.groups.contains(group) && !is_no_echo_sender {
                             session.deliver(&published.payload, &mut hub.owed);
+                            if published.is_latest {
+                                session.replace(Some(&name), group);
+                            }
                         }
                     }
                 }
@@ -611,8 +624,7 @@ fn model_fold(log: &Log) -> Outcome {
                 | ClusterRecord::Attached { .. }
                 | ClusterRecord::HandedOff { .. },
             ) => {}
-            Body::Command(CommandRecord::Refused(_))
-            | Body::History(HistoryRecord::HistoryDeleted(_) | HistoryRecord::LogStart(_)) => {}
+            Body::Command(CommandRecord::Refused(_)) | Body::History(_) => {}
             Body::Subscription(_) => {}
             Body::Configured(Configured { previous, .. }) if *previous != hub.configured_offset => {
             }
@@ -733,7 +745,12 @@ fn model_fold(log: &Log) -> Outcome {
             }
             Body::Message(MessageRecord::Sent(sent)) => {
                 for_each_selected(&mut sessions, &sent.selection, |session| {
-                    session.deliver(&sent.payload, &mut hub.owed)
+                    session.deliver(&sent.payload, &mut hub.owed);
+                    if sent.is_latest
+                        && let Audience::Group(group) = &sent.selection.audience
+                    {
+                        session.replace(None, group);
+                    }
                 });
             }
             Body::Command(CommandRecord::Added {
@@ -789,22 +806,16 @@ fn model_fold(log: &Log) -> Outcome {
             .map(|(id, response)| format!("{id} {response}"));
         lists.insert(format!("invocations {name}"), list(invocations));
     }
-    let waiting = sessions.values().map(ModelSession::waiting).sum();
+    let waiting = sessions.values().map(|it| it.waiting().len() as u64).sum();
     lists.insert(
         "audit".to_owned(),
         list([hub.published, hub.suppressed, hub.owed, waiting]),
     );
     let outcome = sessions.into_iter().map(|(name, session)| {
-        // An unreliable session ends only when its own holder restarts, and this hub has another boot id.
-        let acknowledged = if session.is_reliable {
-            session.acknowledged
-        } else {
-            session.deliveries.len()
-        };
         (
             name,
             (
-                session.deliveries[acknowledged..].to_vec(),
+                session.waiting(),
                 session.groups,
                 session.may_publish,
                 session.state,

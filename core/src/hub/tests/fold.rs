@@ -2,7 +2,7 @@
 
 use super::harness::*;
 use crate::hub::{Hub, HubConfig, Input, NewSession, OpenError, SocketEnd};
-use crate::log::{BootId, EndReason, HubTime, Offset, Time};
+use crate::log::{Audience, BootId, EndReason, HubTime, Offset, Selection, Time};
 use crate::session::OutboxLimits;
 use crate::wire::{Subprotocol, Upstream};
 
@@ -132,6 +132,7 @@ fn r5_time_to_live_counts_from_the_records_time_and_is_checked_on_transmit() {
             ack_id,
             no_echo,
             ttl_seconds: seconds,
+            is_latest: false,
         },
         other => other,
     };
@@ -379,4 +380,31 @@ fn a_duplicate_boot_record_is_ignored() {
         world.round_trip(&alice, publish(1, "g", "hi")),
         ["1 hi", "ack 1"]
     );
+}
+
+#[test]
+fn sequence_ids_jump_after_four_mebibytes_in_few_messages() {
+    let outbox = OutboxLimits {
+        messages_max: 100,
+        bytes_max: 8 << 20,
+    };
+    let mut world = World::with_config(
+        HubConfig {
+            outbox,
+            ..settings()
+        },
+        usize::MAX,
+    );
+    let alice = world.open("alice");
+    for _ in 0..5 {
+        world.send_from_app(Selection::unfiltered(Audience::All), &"x".repeat(1 << 20));
+    }
+    let last = alice
+        .attachment
+        .outbox
+        .lock()
+        .unacknowledged()
+        .map(|(id, _)| id)
+        .last();
+    assert_eq!(last, Some(305));
 }

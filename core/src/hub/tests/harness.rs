@@ -727,6 +727,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
             address: None,
+            is_hidden: false,
         },
         roles: vec![
             "webpubsub.joinLeaveGroup".to_owned(),
@@ -795,6 +796,7 @@ pub(super) fn publish(ack_id: impl Into<Option<u64>>, name: &str, text: &str) ->
         ack_id: ack_id.into(),
         no_echo: false,
         ttl_seconds: 0,
+        is_latest: false,
     }
 }
 
@@ -816,6 +818,7 @@ pub(super) fn publish_with_id(ack_id: u64, id: &str, text: &str) -> Upstream {
         ack_id: Some(ack_id),
         no_echo: false,
         ttl_seconds: 0,
+        is_latest: false,
     }
 }
 
@@ -943,6 +946,7 @@ pub(super) fn send_action(selection: Selection, text: &str) -> Action {
         ttl_seconds: 0,
         payload,
         metadata: Metadata::default(),
+        is_latest: false,
     })
 }
 

@@ -48,7 +48,7 @@ fn the_outbox_fill_level_uses_the_nearer_limit() {
             .hub
             .describe_session(&client.id)
             .unwrap()
-            .0
+            .summary
             .outbox_millionths
     };
     assert_eq!(after_sending(""), 100, "one of 10,000 messages");
@@ -59,7 +59,7 @@ fn the_outbox_fill_level_uses_the_nearer_limit() {
             .hub
             .describe_session(&client.id)
             .unwrap()
-            .0
+            .summary
             .client_state,
         ClientState::Detached
     );

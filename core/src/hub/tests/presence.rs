@@ -558,3 +558,33 @@ fn a_client_cannot_forge_presence_messages() {
     world.send_from_app(to_group("g!presence"), "from the application");
     assert_eq!(world.read_frames(&watcher), ["2 from the application"]);
 }
+
+#[test]
+fn a_hidden_session_gets_messages_and_may_watch_but_is_in_no_list() {
+    let mut world = configured(World::new(), presence_rules(10));
+    let watcher = world.open_with(NewSession {
+        groups: vec![group("g!presence")],
+        ..new_session("watcher")
+    });
+    world.open_in("ann", &["g"]);
+    world.commit_all();
+    world.read_frames(&watcher);
+    let hidden = world.open_with(NewSession {
+        groups: vec![group("g"), group("g!presence")],
+        ..new_session_with_roles("hidden", &["oncewire.hidden"])
+    });
+    world.commit_all();
+    assert_eq!(summary(&read_messages(&world, &hidden)[0]), "present ann");
+    assert_eq!(read_messages(&world, &watcher), Vec::<Value>::new());
+
+    world.restart_from_checkpoint();
+    world.send_from_app(to_group("g"), "hello");
+    assert!(world.outbox_of("hidden").contains(&"hello".to_owned()));
+    assert_eq!(world.hub.list_members(&group("g"), None, 9).len(), 1);
+    let late = world.open_with(NewSession {
+        groups: vec![group("g!presence")],
+        ..new_session("late")
+    });
+    world.commit_all();
+    assert_eq!(summary(&read_messages(&world, &late)[0]), "present ann");
+}

@@ -39,7 +39,8 @@ pub(super) enum Step {
     Open(&'static str, Subprotocol, Vec<&'static str>),
     Join(&'static str, Vec<&'static str>),
     Leave(&'static str, Vec<&'static str>),
-    Publish(Option<&'static str>, Vec<&'static str>, bool),
+    /// The flags are `no_echo` and `is_latest`.
+    Publish(Option<&'static str>, Vec<&'static str>, bool, bool),
     ChangePermission(&'static str, bool),
     /// A command's target selection, request id and kind.
     Command(SelectionSpec, Option<u8>, CommandKind),
@@ -108,7 +109,8 @@ pub(super) struct SelectionSpec {
 
 #[derive(Debug, Clone)]
 pub(super) enum CommandKind {
-    Send,
+    /// With the flag, a send to a group is `latest`.
+    Send(bool),
     Add(Vec<&'static str>),
     Remove(Vec<&'static str>),
     Close,
@@ -149,7 +151,7 @@ fn command_step() -> impl Strategy<Value = Step> {
             is_filtered,
         });
     let kind = prop_oneof![
-        6 => Just(CommandKind::Send),
+        6 => prop::bool::weighted(0.7).prop_map(CommandKind::Send),
         2 => groups().prop_map(CommandKind::Add),
         2 => groups().prop_map(CommandKind::Remove),
         1 => prop_oneof![Just(CommandKind::Close), Just(CommandKind::Empty)],
@@ -258,8 +260,8 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(id, subprotocol, groups)| Step::Open(id, subprotocol, groups)),
         4 => (session(), groups()).prop_map(|(id, groups)| Step::Join(id, groups)),
         2 => (session(), groups()).prop_map(|(id, groups)| Step::Leave(id, groups)),
-        12 => (option::weighted(0.8, session()), groups(), any::<bool>())
-            .prop_map(|(id, groups, no_echo)| Step::Publish(id, groups, no_echo)),
+        12 => (option::weighted(0.8, session()), groups(), any::<bool>(), prop::bool::weighted(0.4))
+            .prop_map(|(id, groups, no_echo, is_latest)| Step::Publish(id, groups, no_echo, is_latest)),
         1 => (session(), any::<bool>()).prop_map(|(id, allow)| Step::ChangePermission(id, allow)),
         6 => command_step(),
         2 => (session(), 0u64..500).prop_map(|(id, sequence_id)| Step::SequenceAck(id, sequence_id)),
@@ -362,6 +364,7 @@ impl LogWriter {
                             subprotocol: *subprotocol,
                             custom_subprotocol: n.is_multiple_of(5).then(|| "chat".to_owned()),
                             address: None,
+                            is_hidden: false,
                         },
                         roles: ["webpubsub.joinLeaveGroups.x*".to_owned()].into(),
                         groups: groups(names),
@@ -391,7 +394,7 @@ impl LogWriter {
                     groups: groups(names),
                 }),
             ),
-            Step::Publish(publisher, names, no_echo) => (
+            Step::Publish(publisher, names, no_echo, is_latest) => (
                 publisher.is_some(),
                 Body::Message(MessageRecord::Published(Published {
                     publisher: publisher.map(id),
@@ -405,6 +408,7 @@ impl LogWriter {
                     },
                     metadata: Metadata::default(),
                     client: None,
+                    is_latest: *is_latest && publisher.is_some(),
                 })),
             ),
             Step::ChangePermission(name, allow) => {
@@ -433,7 +437,8 @@ impl LogWriter {
                 request = id.map(|id| self.request_key(id));
                 let selection = selection_spec.selection();
                 let body = match kind {
-                    CommandKind::Send => Body::Message(MessageRecord::Sent(Sent {
+                    CommandKind::Send(is_latest) => Body::Message(MessageRecord::Sent(Sent {
+                        is_latest: *is_latest && matches!(selection.audience, Audience::Group(_)),
                         selection,
                         ttl_seconds: 0,
                         payload: Payload {
@@ -637,6 +642,7 @@ impl LogWriter {
             ttl_seconds: 0,
             payload: text_payload(text),
             metadata,
+            is_latest: false,
         };
         let id_metadata = |id: u8| Metadata::new([(MESSAGE_ID_KEY, id.to_string())]).unwrap();
         match step {
@@ -680,6 +686,7 @@ impl LogWriter {
                     payload: sent.payload,
                     metadata: sent.metadata,
                     client: None,
+                    is_latest: false,
                 }))
             }
             ExactlyOnceStep::Transaction {
@@ -713,6 +720,7 @@ impl LogWriter {
                     items: items.collect(),
                     sequence_id,
                     client: None,
+                    is_separate: false,
                 }))
             }
             &ExactlyOnceStep::Invoked(name, id, has_body, is_reply_dropped) => {

@@ -3,7 +3,7 @@
 use super::harness::*;
 use crate::hub::{NewSession, OpenError, SocketEnd};
 use crate::log::EndReason;
-use crate::wire::{Close, Subprotocol, Upstream};
+use crate::wire::{Close, Subprotocol, Upstream, UserId};
 
 #[test]
 fn connected_is_the_first_message_of_a_session_and_of_no_other_socket() {
@@ -421,4 +421,18 @@ fn a_hub_knows_the_user_of_a_socket_and_is_idle_only_without_sessions() {
     assert!(world.hub.is_idle());
     world.request_open(new_session("b"));
     assert!(!world.hub.is_idle(), "a session is being opened");
+}
+
+#[test]
+fn a_hub_with_a_session_is_not_idle_and_knows_its_user() {
+    let mut world = World::new();
+    assert!(world.hub.is_idle() && world.hub.has_notification_capacity());
+    let mut session: NewSession = new_session("alice");
+    session.identity.user_id = Some(UserId::new("ann"));
+    let alice = world.open_with(session);
+    assert!(!world.hub.is_idle());
+    assert_eq!(
+        world.hub.user_of(alice.attachment.session),
+        Some(UserId::new("ann"))
+    );
 }

@@ -62,6 +62,7 @@ pub fn record_summary(record: &Record) -> String {
         Body::Ack(AckRecord::Report(_)) => "report".to_owned(),
         Body::Ack(AckRecord::RetrySuppressed { .. }) => "suppressed".to_owned(),
         Body::Webhook(WebhookRecord::Invoked(_)) => "invoked".to_owned(),
+        Body::History(HistoryRecord::HistoryCut(bytes)) => format!("history cut {bytes}"),
         Body::History(HistoryRecord::HistoryDeleted(group)) => format!("history deleted {group}"),
         Body::Message(MessageRecord::Transaction(transaction)) => {
             format!("transaction {}", transaction.items.len())

@@ -1,5 +1,10 @@
 //! Tombstones: what they list, when they are final, and how long they are kept.
 
+#![expect(
+    clippy::single_range_in_vec_init,
+    reason = "a tombstone is a list of ranges"
+)]
+
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -655,3 +655,24 @@ fn a_handler_response_for_an_ended_session_is_ignored() {
         ["bob ended ClientClosed"]
     );
 }
+
+#[test]
+fn a_reply_whose_metadata_would_overflow_the_outbox_is_not_appended() {
+    let mut world = World::new();
+    let alice = world.open("alice");
+    world.send(&alice, [event(1, "ask")]);
+    let payload = Payload {
+        kind: PayloadKind::Binary,
+        bytes: Bytes::from(vec![0; settings().outbox.bytes_max]),
+    };
+    let reply = Some(HandlerReply {
+        payload,
+        metadata: Metadata::new([("k", "v")]).unwrap(),
+    });
+    let (call, _) = world.calls.pop_front().unwrap();
+    world.handle(Input::CallDone {
+        call,
+        response: Ok(HandlerResponse { reply, state: None }),
+    });
+    assert_eq!(world.pending_record_count(), 0);
+}

@@ -106,6 +106,45 @@ fn send(world: &mut World, texts: &[&str]) {
 }
 
 #[test]
+fn five_extensions_in_each_duration_of_a_lease_pass_the_rate_limit() {
+    let (mut world, worker) = world();
+    world.round_trip(&worker, subscribe(1, 1));
+    send(&mut world, &["a"]);
+    world.read_frames(&worker);
+    world.handle(Input::SetRateLimits(Box::new(RateLimits {
+        messages_per_second: 1,
+        bytes_per_second: 0,
+        burst_seconds: 1,
+    })));
+    let extend = |world: &mut World, ack_ids: &[u64]| {
+        // These use up the rate, so only a free extension is answered at once.
+        let first = 100 * ack_ids[0];
+        world.send(
+            &worker,
+            (first..first + 3).map(|id| publish(id, "out", "x")),
+        );
+        let requests = Vec::from_iter(ack_ids.iter().map(|id| settle(world, *id, Outcome::Renew)));
+        world.send(&worker, requests);
+        world.commit_all();
+        let mut acks = world.read_frames(&worker);
+        acks.retain(|ack| ack_ids.iter().any(|id| *ack == format!("ack {id}")));
+        acks
+    };
+    // In steps, so that the delayed requests pass in time.
+    let wait_seconds = |world: &mut World, seconds| (0..seconds).for_each(|_| world.wait_ms(1_000));
+    // An extension that was held up on its way arrives together with the next one.
+    assert_eq!(extend(&mut world, &[2, 3]), ["ack 2", "ack 3"]);
+    wait_seconds(&mut world, 15);
+    let acks = extend(&mut world, &[4, 5, 6, 7]);
+    assert_eq!(acks, ["ack 4", "ack 5", "ack 6"]);
+    wait_seconds(&mut world, 14);
+    world.wait_ms(999);
+    assert_eq!(extend(&mut world, &[8]), [""; 0]);
+    world.wait_ms(1);
+    assert_eq!(extend(&mut world, &[9]), ["ack 9"]);
+}
+
+#[test]
 fn credit_limits_the_leases_and_outlasts_a_resume() {
     let (mut world, worker) = world();
     send(&mut world, &["a", "b", "c", "d"]);
@@ -296,7 +335,7 @@ fn subscribing_counts_as_a_join_and_settling_as_a_message() {
         settle(&world, 2, Outcome::Renew),
         subscribe(3, 1),
         subscribe(4, 2),
-        settle(&world, 5, Outcome::Renew),
+        settle(&world, 5, Outcome::Complete),
         publish(6, "h", "b"),
     ];
     world.send(&worker, requests);

@@ -5,12 +5,13 @@ use minicbor::{Decode, Encode};
 
 use super::{
     CheckpointError, DeliveryCounts, MessageRef, OlderAcks, ReceiptsCheckpoint, TokenCheckpoint,
-    TombstoneCheckpoint, decode_part, encode_part,
+    TombstoneCheckpoint, decode_part, encode_part, encode_part_as,
 };
 use crate::cbor;
 use crate::log::{
-    AckKey, ClientKey, Disconnected, EndReason, EndedStream, EventId, HandlerState, Offset,
-    Ownership, PresenceNotification, ProducerEpoch, SessionIdentity,
+    AckKey, ClientKey, Disconnected, EndReason, EndedStream, EventId, HandlerState,
+    LatestPublisher, Offset, Ownership, PresenceNotification, ProducerEpoch, SECOND_VERSION,
+    SessionIdentity,
 };
 use crate::wire::{AckId, GroupName, Metadata, SequenceId};
 
@@ -143,6 +144,20 @@ pub struct SessionCheckpoint {
     /// The removals from groups that the client may not have been told, oldest first.
     #[cbor(n(30), skip_if = "cbor::is_empty")]
     pub removals: Vec<RemovalNotice>,
+    /// The messages in `unacknowledged` that a newer one can replace, oldest first. Since version 2.
+    #[cbor(n(31), skip_if = "cbor::is_empty")]
+    pub latest: Vec<StoredLatest>,
+}
+
+/// Marks a waiting message that was published with `latest`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct StoredLatest {
+    /// The message's sequence id.
+    #[n(0)]
+    pub id: SequenceId,
+    /// Who has published it.
+    #[n(1)]
+    pub publisher: LatestPublisher,
 }
 
 /// Says that the application has removed an extended session from groups.
@@ -268,6 +283,11 @@ pub struct SequenceIdGenerator {
 impl ChunkCheckpoint {
     /// Encodes the chunk.
     pub fn encode(&self) -> Bytes {
+        let needs_second =
+            |session: &SessionCheckpoint| session.identity.is_hidden || !session.latest.is_empty();
+        if self.sessions.iter().any(needs_second) {
+            return encode_part_as(SECOND_VERSION, self);
+        }
         encode_part(self)
     }
 

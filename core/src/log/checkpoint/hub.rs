@@ -101,7 +101,7 @@ impl HubCheckpoint {
     /// Encodes the hub part.
     pub fn encode(&self) -> Bytes {
         if self.is_upgraded {
-            encode_part_as(2, self)
+            encode_part_as(crate::log::SECOND_VERSION, self)
         } else {
             encode_part(self)
         }

@@ -43,7 +43,7 @@ mod tombstones;
 pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
     AccessListCheckpoint, ChunkCheckpoint, RemovalNotice, SequenceIdGenerator, SessionCheckpoint,
-    StoredRun,
+    StoredLatest, StoredRun,
 };
 pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
 pub use history::{

@@ -102,6 +102,9 @@ pub enum PurgeTarget {
     /// The waiting messages of this group: the held ones at once, and the others as the cursor passes them.
     #[n(2)]
     Group(#[n(0)] GroupName),
+    /// The dead letters at these places. Those that are no longer dead are skipped. Since version 2.
+    #[n(3)]
+    DeadLetters(#[n(0)] Vec<MessageRef>),
 }
 
 /// An extent that lacks items, and the parts of it that can be read. These replace it, so the missing items stay
@@ -163,6 +166,11 @@ pub(super) fn extents_size(count: usize) -> Size {
 }
 
 impl Purged {
+    /// Returns true if the first version of records can't express this one.
+    pub fn needs_second_version(&self) -> bool {
+        matches!(self.target, PurgeTarget::DeadLetters(_))
+    }
+
     pub(super) fn size(&self) -> Size {
         let size = match &self.target {
             PurgeTarget::State(_) => extents_size(0),
@@ -170,6 +178,8 @@ impl Purged {
                 extents_size(losses.iter().map(|loss| 1 + loss.intact.len()).sum())
             }
             PurgeTarget::Group(group) => Size::of(group.as_str()),
+            // A place is smaller than an extent.
+            PurgeTarget::DeadLetters(places) => extents_size(places.len()),
         };
         size.add_text(self.subscription.as_str())
     }

@@ -8,6 +8,7 @@
 //! join     1       group, the rewind if there is one, and 2^64 - 1 and the metadata if that is not empty
 //! leave    2       group
 //! send     3       group, no_echo, ttl_seconds, metadata, payload kind (one byte)
+//! latest   13      the head of a send, for a send with `latest`
 //! event    4       event name, metadata, payload kind (one byte)
 //! others   5 to 7  unspecified: the fingerprints of these requests are never stored
 //! transact 8       number of messages, each one's fingerprint as a send, has sequence id, sequence id or 0,
@@ -77,9 +78,14 @@ impl Fingerprint {
                 ack_id: _,
                 no_echo,
                 ttl_seconds,
-            } => head
-                .send(group, *no_echo, *ttl_seconds, metadata)
-                .payload(payload),
+                is_latest,
+            } => {
+                if *is_latest {
+                    head.tag(13);
+                }
+                head.send(group, *no_echo, *ttl_seconds, metadata)
+                    .payload(payload)
+            }
             Upstream::Event {
                 event,
                 payload,
@@ -461,6 +467,7 @@ mod tests {
             ack_id: Some(1),
             no_echo: false,
             ttl_seconds: 0,
+            is_latest: false,
         }
     }
 
@@ -587,6 +594,7 @@ mod tests {
             ack_id: Some(9),
             no_echo: true,
             ttl_seconds: 300,
+            is_latest: false,
         };
         let event = Upstream::Event {
             event: EventName::new("checkout").unwrap(),
@@ -695,6 +703,7 @@ mod tests {
                 ttl_seconds: 9,
                 payload: payload(),
                 metadata: Metadata::new([("trace", "a1"), ("Oncewire-Message-ID", "m-1")]).unwrap(),
+                is_latest: false,
             }));
             let id = 0x7750_f1b1_2fc6_8e14_f3c6_0f54_a922_44ad;
             let messages = IdentifiedMessage::all_in(&sent, None);

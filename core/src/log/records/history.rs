@@ -19,6 +19,10 @@ pub enum HistoryRecord {
     /// log start never falls, and never rises past the oldest message that a subscription needs.
     #[n(1)]
     LogStart(#[n(0)] Offset),
+    /// A gateway needs memory for newer history. The hub drops messages as if this were its `history_bytes_max`, and
+    /// forgets empty buffers down to the same number of bytes. Later records are not limited by it. Since version 2.
+    #[n(2)]
+    HistoryCut(#[n(0)] u64),
 }
 
 impl HistoryRecord {
@@ -27,13 +31,14 @@ impl HistoryRecord {
         match self {
             Self::HistoryDeleted(_) => BodyInfo::new("deletions of history", Essential),
             Self::LogStart(_) => BodyInfo::new("log starts", Essential),
+            Self::HistoryCut(_) => BodyInfo::new("cuts of history", Essential),
         }
     }
 
     pub(super) fn size(&self) -> Size {
         match self {
             Self::HistoryDeleted(group) => Size::of(group.as_str()),
-            Self::LogStart(_) => Size::default(),
+            Self::LogStart(_) | Self::HistoryCut(_) => Size::default(),
         }
     }
 }

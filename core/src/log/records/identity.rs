@@ -5,6 +5,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 use minicbor::{Decode, Encode};
 
 use super::hash::strong_hash;
+use crate::cbor;
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
 /// The attributes of a session that never change. Used in records, checkpoints and events.
@@ -26,6 +27,15 @@ pub struct SessionIdentity {
     /// The address that the session was opened from, if it has no user.
     #[n(4)]
     pub address: Option<AddressTag>,
+    /// True if the session is left out of presence, because it was opened with [`SessionIdentity::HIDDEN_ROLE`]. Since
+    /// version 2.
+    #[cbor(n(5), skip_if = "cbor::is_false")]
+    pub is_hidden: bool,
+}
+
+impl SessionIdentity {
+    /// The role that keeps a session out of presence.
+    pub const HIDDEN_ROLE: &str = "oncewire.hidden";
 }
 
 /// A keyed hash of a client's network address. It shows who shares an address, so it must never be sent to a client or

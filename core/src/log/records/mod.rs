@@ -72,7 +72,7 @@ pub use rules::{
     PresenceEventRule, PresenceRule, Rules,
 };
 pub use selection::{Audience, Selection};
-pub use send::{Published, Sent};
+pub use send::{LatestPublisher, Published, Sent};
 pub use session::{EndReason, Opened, Permission, SessionRecord};
 pub use stream::{
     EndedStream, OpenStream, OpenStreamsById, RememberedStream, Stream, StreamChange, StreamMark,
@@ -99,6 +99,8 @@ use crate::cbor;
 use crate::wire::{AckId, ConnectionId, GroupName, SequenceId, allocation_bytes};
 use size::Size;
 
+/// The version of records and checkpoints that added `Upgraded`, `HistoryCut`, `DeadLetters`, `is_latest` and `is_hidden`.
+pub const SECOND_VERSION: u8 = 2;
 /// The highest version of the records that this build reads and writes.
 pub const RECORD_VERSION: u8 = 2;
 
@@ -152,8 +154,25 @@ impl Record {
 
     /// Returns the lowest version that can express the record.
     fn version(&self) -> u8 {
-        if matches!(self.body, Body::Cluster(ClusterRecord::Upgraded { .. })) {
-            2
+        let needs_second = match &self.body {
+            Body::Session(SessionRecord::Opened(opened)) => opened.identity.is_hidden,
+            Body::Message(MessageRecord::Published(published)) => published.is_latest,
+            Body::Message(MessageRecord::Sent(sent)) => sent.is_latest,
+            Body::Cluster(record) => matches!(record, ClusterRecord::Upgraded { .. }),
+            Body::History(record) => matches!(record, HistoryRecord::HistoryCut(_)),
+            Body::Subscription(SubscriptionRecord::Purged(purged)) => purged.needs_second_version(),
+            Body::Session(_)
+            | Body::Message(_)
+            | Body::Command(_)
+            | Body::Webhook(_)
+            | Body::Ack(_)
+            | Body::Subscription(_)
+            | Body::NotificationsSent(_)
+            | Body::Configured(_)
+            | Body::Producer(_) => false,
+        };
+        if needs_second {
+            SECOND_VERSION
         } else {
             FIRST_RECORD_VERSION
         }

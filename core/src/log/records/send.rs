@@ -1,10 +1,27 @@
 //! Records that carry a message from a client or from the application.
 
 use minicbor::{Decode, Encode};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::size::Size;
 use super::{ClientKey, Selection};
+use crate::cbor;
 use crate::wire::{ConnectionId, GroupName, Metadata, Payload, UserId};
+
+/// The publisher of a `latest` message: a session, or the application as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(transparent)]
+pub struct LatestPublisher(pub u64);
+
+impl LatestPublisher {
+    /// All of the application's servers.
+    pub const APPLICATION: Self = Self(0);
+
+    /// Returns the publisher for a session. A fast hash will do, because the gateway chooses the id.
+    pub fn of_session(id: &ConnectionId) -> Self {
+        Self(xxh3_64(id.as_str().as_bytes()))
+    }
+}
 
 /// A message that a client publishes to groups.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -33,6 +50,10 @@ pub struct Published {
     /// The publisher's client, if its session is extended and `no_echo` is set.
     #[n(7)]
     pub client: Option<ClientKey>,
+    /// If true, the message replaces the publisher's earlier such message to the same group, in the outbox of each
+    /// session that receives it. Since version 2.
+    #[cbor(n(8), skip_if = "cbor::is_false")]
+    pub is_latest: bool,
 }
 
 impl Published {
@@ -59,6 +80,10 @@ pub struct Sent {
     /// The metadata sent with the payload.
     #[n(3)]
     pub metadata: Metadata,
+    /// If true, the message replaces the publisher's earlier such message to the same group, in the outbox of each
+    /// session that receives it. Since version 2.
+    #[cbor(n(4), skip_if = "cbor::is_false")]
+    pub is_latest: bool,
 }
 
 impl Sent {

@@ -255,7 +255,7 @@ pub enum EndReason {
     /// The gateway stopped, and kept its log only in memory, so the session could not be resumed.
     #[n(6)]
     Stopped,
-    /// The session's access token has been revoked, and its client can't or does not renew it.
+    /// The session's access token has been revoked, and its client can't renew it, or has not done so in time.
     #[n(7)]
     TokenRevoked,
     /// Like `TokenRevoked`, for a token that has expired.

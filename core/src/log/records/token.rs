@@ -1,6 +1,6 @@
 //! What the log stores about access tokens: their issue times, renewals and revocations. It never stores a token.
 
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
@@ -60,6 +60,10 @@ pub struct SessionToken {
     /// The time by the wall clock from which the session needs a newer token. `None` if it may outlive this one.
     #[n(3)]
     pub expires_at: Option<Time>,
+    /// The token's expiry in seconds since 1970-01-01 UTC, even if the session may outlive it. It is only shown to
+    /// operators, so older builds may drop it.
+    #[n(4)]
+    pub stated_expiry: Option<NonZeroU32>,
 }
 
 /// Says which token of which user has allowed a record.

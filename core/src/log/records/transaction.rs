@@ -6,6 +6,7 @@ use minicbor::{Decode, Encode};
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use super::{Audience, ClientKey, Selection, Sent, Settlement};
+use crate::cbor;
 use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 use crate::wire::{ConnectionId, Metadata, Payload, SequenceId, UserId};
 
@@ -33,6 +34,10 @@ pub struct Transaction {
     /// The publisher's client, if its session is extended and an item has `no_echo`.
     #[n(5)]
     pub client: Option<ClientKey>,
+    /// True if the messages only share this record to save time. A listing of history may then end between them, and
+    /// they must all fit into the backlogs. The fold does not depend on it, so older builds may ignore it.
+    #[cbor(n(6), skip_if = "cbor::is_false")]
+    pub is_separate: bool,
 }
 
 /// One message of a transaction.
@@ -88,6 +93,7 @@ impl Transaction {
                     ttl_seconds: 0,
                     payload: Payload::empty_text(),
                     metadata: Metadata::default(),
+                    is_latest: false,
                 };
             }
         }

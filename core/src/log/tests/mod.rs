@@ -1,4 +1,4 @@
-//! Checks stored values against the files in `protocol/tests/fixtures`.
+//! Checks stored values against the files in `core/tests/fixtures`.
 //!
 //! Each line of a file is a name and a value's bytes in hexadecimal. With `REGENERATE=1`, the tests
 //! add the lines of new names. They never change or remove a line, because users have stored such bytes.

@@ -19,6 +19,7 @@
 
 mod account;
 mod eviction;
+mod history_pool;
 mod ledger;
 mod partial_messages;
 mod pool;
@@ -27,6 +28,7 @@ mod waiters;
 
 pub use account::{Account, HubId, Principal};
 pub use eviction::{EvictionCandidate, EvictionParticipant, EvictionWork, UsageReport};
+pub use history_pool::HistoryShare;
 pub use ledger::Usage;
 pub use partial_messages::Abort;
 pub use pool::{Charge, Holdings, Pool};
@@ -40,6 +42,7 @@ use parking_lot::Mutex;
 
 use super::AckFloorQueue;
 use eviction::{Coordinator, Thresholds};
+use history_pool::HistoryPool;
 use partial_messages::{PartialKey, PartialMessages};
 
 /// Partial messages may always use the budget divided by this number. Beyond that amount they may use only
@@ -71,8 +74,7 @@ const SMALL_RESPONSE_BYTES: usize = 4096;
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// Returns the memory for the history of all hubs, in bytes, given the size of the budget. It comes on top of
-/// the budget. This size is not enforced when messages are added: only the hubs' history rules limit history,
-/// so those rules must be configured to fit within it.
+/// the budget.
 pub fn history_pool_bytes(budget_bytes: usize) -> usize {
     budget_bytes / 2
 }
@@ -108,7 +110,7 @@ struct ProcessState {
     /// The bytes of session state, including what in-flight records will add. The limit is the budget.
     session_state: Arc<Pool>,
     hub_state: Arc<Pool>,
-    history: Arc<Pool>,
+    history: Arc<HistoryPool>,
     notifications: Arc<Pool>,
     /// The bytes that are charged for each session on top of its state.
     session_overhead_bytes: usize,
@@ -135,7 +137,7 @@ impl MemoryBudget {
             sessions: Pool::new(usize::MAX),
             session_state: Pool::new(bytes_max),
             hub_state: Pool::new((bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN)),
-            history: Pool::new(history_pool_bytes(bytes_max)),
+            history: HistoryPool::new(history_pool_bytes(bytes_max)),
             notifications: Pool::new(notification_bytes),
             session_overhead_bytes: overhead_bytes,
             partial_bytes: AtomicUsize::new(0),
@@ -214,7 +216,12 @@ impl MemoryBudget {
 
     /// Returns the pool for history buffers, in bytes. See [`history_pool_bytes`].
     pub fn history(&self) -> &Arc<Pool> {
-        &self.process.history
+        self.process.history.pool()
+    }
+
+    /// Returns this hub's part of the pool for history. `wakeup` wakes the hub when it must make room.
+    pub fn join_history_pool(&self, wakeup: Arc<AckFloorQueue>) -> HistoryShare {
+        self.process.history.join(self.hub, wakeup)
     }
 
     /// Returns the pool for the notifications that the application has yet to receive, in bytes.
@@ -648,6 +655,7 @@ mod tests {
             metadata: Metadata::default(),
             revision: None,
             part: 0,
+            is_separate: false,
             detail: None,
         };
         SharedMessage::new(MessageRef::default(), message, None, budget)

@@ -141,6 +141,22 @@ impl Pool {
         charge
     }
 
+    /// Returns the amount to which the largest hubs must shrink so that `amount` is freed, and those hubs.
+    pub(super) fn level_that_frees(&self, amount: usize) -> (usize, Vec<HubId>) {
+        let mut hubs = Vec::new();
+        let mut sum = 0;
+        let mut level = 0;
+        for (hub, held) in self.holders.lock().hubs.largest_first(()) {
+            if held <= level {
+                break;
+            }
+            hubs.push(hub);
+            sum += held;
+            level = sum.saturating_sub(amount) / hubs.len();
+        }
+        (level, hubs)
+    }
+
     /// Applies the rule in the documentation of [`Pool`].
     fn decide(&self, holders: &Holders, capacity: usize, account: Account, amount: usize) -> bool {
         let used = self.used().saturating_add(amount);

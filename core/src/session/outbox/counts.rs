@@ -6,7 +6,7 @@ use crate::log::DeliveryCounts;
 /// The numbers of messages that have left an outbox.
 #[derive(Debug, Default)]
 pub(super) struct Departures {
-    /// Messages that were acknowledged or had expired. An unreliable session has no sequence acks, so its
+    /// Messages that were acknowledged or replaced, or had expired. An unreliable session has no sequence acks, so its
     /// messages are counted here once they have been written to the socket. That count includes the terminal
     /// messages of streams, even for a raw client, which is not sent them.
     pub removed: u64,
@@ -41,7 +41,7 @@ impl Outbox {
             delivered: self.delivery_count,
             acknowledged: removed - expired + sent_elsewhere,
             expired,
-            waiting: self.entries.len() as u64,
+            waiting: self.message_count() as u64,
             ended_unacknowledged: discarded - sent_elsewhere,
             ..DeliveryCounts::default()
         }

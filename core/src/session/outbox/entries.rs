@@ -1,7 +1,8 @@
 //! The messages of an outbox, stored as runs.
 //!
 //! A run is a single message, or a range of a [`Burst`] whose sequence ids are consecutive. So a burst costs each
-//! member of a group one reference, and one sequence ack frees it.
+//! member of a group one reference, and one sequence ack frees it. A run can also be a *hole*: the entries of messages that
+//! newer ones have replaced.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -22,8 +23,9 @@ pub const DELIVERY_BYTES: usize = size_of::<EntryRun>();
 /// An unacknowledged message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OutboxEntry<'a> {
+    /// In a hole, this may be lower than the message's id was.
     pub id: SequenceId,
-    /// `None` if the message had expired when it was due to be sent.
+    /// `None` in a hole, or if the message had expired when it was due to be sent.
     pub message: Option<&'a Arc<SharedMessage>>,
 }
 
@@ -31,6 +33,8 @@ pub(super) struct OutboxEntry<'a> {
 pub(super) enum Removed {
     /// One entry, whose message had expired or been skipped.
     Expired,
+    /// This many entries, whose messages had been replaced.
+    Hole(usize),
     Messages {
         count: usize,
         content_bytes: usize,
@@ -47,6 +51,7 @@ struct EntryRun {
 #[derive(Debug)]
 enum RunContent {
     Expired,
+    Hole(usize),
     Single(Arc<SharedMessage>),
     Range(Arc<Burst>, Range<u8>),
 }
@@ -54,7 +59,7 @@ enum RunContent {
 impl EntryRun {
     fn messages(&self) -> &[Arc<SharedMessage>] {
         match &self.content {
-            RunContent::Expired => &[],
+            RunContent::Expired | RunContent::Hole(_) => &[],
             RunContent::Single(message) => std::slice::from_ref(message),
             RunContent::Range(burst, range) => {
                 &burst.messages()[usize::from(range.start)..usize::from(range.end)]
@@ -67,6 +72,7 @@ impl EntryRun {
         match &self.content {
             RunContent::Expired | RunContent::Single(_) => 1,
             RunContent::Range(_, range) => range.len(),
+            RunContent::Hole(len) => *len,
         }
     }
 }
@@ -89,6 +95,7 @@ pub(super) struct Entries {
 }
 
 impl Entries {
+    /// Returns the number of entries, including those in holes.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -139,6 +146,56 @@ impl Entries {
             id: run.first_id + index_in_run as u64,
             message: run.messages().get(index_in_run),
         })
+    }
+
+    /// Returns the index after the run that has the entry at `index`.
+    pub fn end_of_run(&self, index: usize) -> usize {
+        self.find(index).map_or(self.len, |place| {
+            place.first_entry + self.runs[place.run].len()
+        })
+    }
+
+    pub fn run_count(&self) -> usize {
+        self.runs.len()
+    }
+
+    pub fn first_id(&self) -> Option<SequenceId> {
+        self.runs.front().map(|run| run.first_id)
+    }
+
+    /// Returns the message `id`, if it was added with [`Entries::push`] and is still here.
+    pub fn single(&self, id: SequenceId) -> Option<&Arc<SharedMessage>> {
+        match &self.runs[self.run_of(id)?].content {
+            RunContent::Single(message) => Some(message),
+            RunContent::Expired | RunContent::Hole(_) | RunContent::Range(..) => None,
+        }
+    }
+
+    /// Takes the message that [`Entries::single`] returns, and leaves a hole.
+    pub fn make_hole(&mut self, id: SequenceId) -> Option<Arc<SharedMessage>> {
+        let message = Arc::clone(self.single(id)?);
+        let run = self.run_of(id)?;
+        self.runs[run].content = RunContent::Hole(1);
+        Some(message)
+    }
+
+    /// Joins neighbouring holes into one run. The indexes of the entries don't change.
+    pub fn join_holes(&mut self) {
+        let mut runs = Vec::from(std::mem::take(&mut self.runs));
+        runs.dedup_by(|next, run| match (&mut run.content, &next.content) {
+            (RunContent::Hole(len), RunContent::Hole(more)) => {
+                *len += more;
+                true
+            }
+            _ => false,
+        });
+        self.runs = runs.into();
+        self.last_place.take();
+    }
+
+    /// Returns the index of the run that begins with `id`.
+    fn run_of(&self, id: SequenceId) -> Option<usize> {
+        self.runs.binary_search_by_key(&id, |run| run.first_id).ok()
     }
 
     /// Drops the message of an entry that was added with [`Entries::push`], and keeps the entry.
@@ -193,14 +250,19 @@ impl Entries {
         Some(place)
     }
 
-    /// Removes the entries of the first run that have an id up to `id_max`. An expired entry is removed whatever its
-    /// id. Returns `None` if there is nothing to remove.
+    /// Removes the entries of the first run that have an id up to `id_max`. An expired entry or a hole is removed
+    /// whatever its id. Returns `None` if there is nothing to remove.
     pub fn pop_run(&mut self, id_max: SequenceId) -> Option<Removed> {
         let run = self.runs.front_mut()?;
         if let RunContent::Expired = run.content {
             self.runs.pop_front();
             self.on_removed(1, 1);
             return Some(Removed::Expired);
+        }
+        if let RunContent::Hole(len) = run.content {
+            self.runs.pop_front();
+            self.on_removed(1, len);
+            return Some(Removed::Hole(len));
         }
         let last_index = id_max.checked_sub(run.first_id)?;
         let count = last_index.min(run.len() as u64 - 1) as usize + 1;
@@ -257,7 +319,9 @@ impl Entries {
     pub fn held_messages(&self) -> impl Iterator<Item = (&Arc<SharedMessage>, usize)> {
         self.runs.iter().flat_map(|run| {
             let (messages, burst) = match &run.content {
-                RunContent::Expired | RunContent::Single(_) => (run.messages(), None),
+                RunContent::Expired | RunContent::Hole(_) | RunContent::Single(_) => {
+                    (run.messages(), None)
+                }
                 RunContent::Range(burst, _) => (burst.messages(), Some(burst)),
             };
             let messages = messages.iter();

@@ -37,6 +37,7 @@
 //!   (R14).
 //! * A session without a reliable subprotocol gets no redelivery. Its outbox frees each message once it is written.
 //! * A reliable session's outbox skips a message whose time to live has run out.
+//! * A `latest` message replaces an earlier one, whose sequence id is then skipped. See `latest.rs`.
 //! * Sequence ids sometimes jump, to prompt a sequence ack (R2).
 //! * The log may have been rolled back, for example to a disk snapshot (R12). So after a restart, or a move to another
 //!   gateway, the outbox runs the resume check. The check rejects a sequence ack whose id the client can't have
@@ -47,6 +48,7 @@ mod counts;
 mod deflated_bodies;
 mod deflation;
 mod entries;
+mod latest;
 mod observer;
 mod ping;
 mod removals;
@@ -73,9 +75,10 @@ use crate::log::{MessageRef, SequenceIdGenerator, StoredRun};
 use crate::wire::{SequenceId, Subprotocol};
 use counts::Departures;
 use entries::{Entries, OutboxEntry, Removed};
+use latest::LatestIndex;
 use removals::RemovalNotices;
 use resume_check::ResumeCheck;
-use socket::{Socket, Stage};
+use socket::{PackedRequestLimits, Socket, Stage};
 
 pub use deflation::Deflation;
 pub use entries::DELIVERY_BYTES;
@@ -126,6 +129,9 @@ pub struct Outbox {
     /// The payloads and metadata of the queued messages, and the memory of `removals`, in bytes. `on_added` and
     /// `on_removed` change it.
     content_bytes: usize,
+    /// The number of entries that are not in holes. `on_added` and `on_removed` change it.
+    message_count: u32,
+    request_limits: PackedRequestLimits,
     limits: OutboxLimits,
     /// The totals of the session's hub, while it has the session.
     counters: Option<Arc<SessionCounters>>,
@@ -145,7 +151,6 @@ pub struct Outbox {
     /// The fill level that `counters` has for this outbox, in thousandths.
     fill_level: u16,
     socket: Socket,
-    request_limits: RequestLimits,
     ack_floor_tracker: AckFloorTracker,
     /// Counts the messages that have left the outbox, for the delivery audit.
     departures: Departures,
@@ -163,6 +168,7 @@ pub struct Outbox {
     /// move (R12). Set while that ack is awaited.
     resume_check: Option<Box<ResumeCheck>>,
     removals: Option<Box<RemovalNotices>>,
+    latest: Option<Box<LatestIndex>>,
 }
 
 impl Outbox {
@@ -180,12 +186,13 @@ impl Outbox {
             is_ending: false,
             fill_level: 0,
             restored_below: None,
-            request_limits,
+            request_limits: request_limits.into(),
             ids: SequenceIdGenerator::default(),
             ack_floor_tracker: AckFloorTracker::default(),
             departures: Departures::default(),
             entries: Entries::default(),
             content_bytes: 0,
+            message_count: 0,
             delivery_count: 0,
             requests: 0,
             request_bytes: 0,
@@ -197,6 +204,7 @@ impl Outbox {
             observers: None,
             resume_check: None,
             removals: None,
+            latest: None,
         }
     }
 
@@ -264,12 +272,12 @@ impl Outbox {
 
     /// Returns the memory of the entry buffer and the removal notices, and the fixed cost of pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
-        self.entries.memory_bytes() + self.removal_bytes() + self.requests * REQUEST_BYTES
+        self.entry_bytes() + self.removal_bytes() + self.requests * REQUEST_BYTES
     }
 
-    /// Returns the memory of the entry buffer, in bytes.
+    /// Returns the memory of the entry buffer and its index, in bytes.
     pub(crate) fn entry_bytes(&self) -> usize {
-        self.entries.memory_bytes()
+        self.entries.memory_bytes() + self.latest_bytes()
     }
 
     /// Returns what the outbox itself is charged, in bytes. Its messages are charged separately.
@@ -443,7 +451,7 @@ impl Outbox {
     /// or a move (R14).
     pub fn is_over_limits(&self) -> bool {
         let is_over = |factor| {
-            self.entries.len() > self.limits.messages_max.saturating_mul(factor)
+            self.message_count() > self.limits.messages_max.saturating_mul(factor)
                 || self.content_bytes > self.limits.bytes_max.saturating_mul(factor)
         };
         // This runs twice per delivery, so the common case is checked first.
@@ -458,7 +466,7 @@ impl Outbox {
     /// Returns how much a rewind may add now, by the outbox's normal (not doubled) limits.
     pub fn rewind_limits(&self) -> OutboxLimits {
         self.limits
-            .for_rewind(self.entries.len(), self.content_bytes)
+            .for_rewind(self.message_count(), self.content_bytes)
     }
 
     /// Returns the payload and metadata of the queued messages, in bytes.
@@ -487,8 +495,9 @@ impl Outbox {
     }
 
     /// Returns the number of queued messages.
+    #[inline]
     pub fn message_count(&self) -> usize {
-        self.entries.len()
+        self.message_count as usize
     }
 
     /// Treats the queued messages that `is_skipped` selects as expired. It is called once for each, oldest first.
@@ -503,7 +512,9 @@ impl Outbox {
     pub fn free(&mut self) {
         self.is_freed = true;
         self.removals = None;
-        let discarded = std::mem::take(&mut self.entries).len();
+        self.latest = None;
+        self.entries = Entries::default();
+        let discarded = self.message_count();
         self.departures.discarded += discarded as u64;
         self.on_removed(discarded, self.content_bytes);
         self.socket.cursor = 0;
@@ -623,17 +634,20 @@ impl Outbox {
         if !self.is_current(attach_id) {
             return;
         }
-        let messages = self.entries.len();
+        let messages = self.message_count();
         let bytes = self.content_bytes;
         self.acknowledge(id);
-        let freed_messages = messages - self.entries.len();
+        let freed_messages = messages - self.message_count();
         let freed_bytes = bytes - self.content_bytes;
         self.ack_floor_tracker
             .on_freed(freed_messages, freed_bytes, &self.limits);
     }
 
     fn shrink_if_empty(&mut self) {
-        self.entries.shrink_if_empty();
+        if self.entries.len() == 0 {
+            self.entries.shrink_if_empty();
+            self.latest = None;
+        }
         self.update_charge();
     }
 
@@ -643,9 +657,9 @@ impl Outbox {
         self.removals.is_none() || self.entries.get(0).is_some_and(is_within_floor)
     }
 
-    /// Removes the entries up to and including `id`, and the entries of expired messages right after them.
+    /// Removes the entries up to and including `id`, and the holes and the entries of expired messages right after them.
     fn drop_up_to(&mut self, id: SequenceId) {
-        let entries_before = self.entries.len();
+        let mut removed_count = 0;
         let mut removed_bytes = 0;
         while self.may_drop_first()
             && let Some(removed) = self.entries.pop_run(id)
@@ -655,6 +669,10 @@ impl Outbox {
                     self.departures.expired += 1;
                     self.departures.has_unlogged_expiry = true;
                     1
+                }
+                Removed::Hole(len) => {
+                    self.socket.cursor = self.socket.cursor.saturating_sub(len);
+                    continue;
                 }
                 Removed::Messages {
                     count,
@@ -667,9 +685,10 @@ impl Outbox {
                     count
                 }
             };
-            self.departures.removed += count as u64;
+            removed_count += count;
             self.socket.cursor = self.socket.cursor.saturating_sub(count);
         }
-        self.on_removed(entries_before - self.entries.len(), removed_bytes);
+        self.departures.removed += removed_count as u64;
+        self.on_removed(removed_count, removed_bytes);
     }
 }

@@ -38,16 +38,17 @@ impl super::Outbox {
     }
 
     /// Calls `on_transmitted` on each observer for whose delivery number `is_sent` returns true. The client of an
-    /// unreliable session sends no sequence acks, so there the notified observers are dropped.
+    /// unreliable session sends no sequence acks, so there the observers before the cursor are dropped, also those of
+    /// messages that were replaced.
     #[cold]
     pub(super) fn notify_transmitted(&mut self, is_sent: impl Fn(u64) -> bool) {
         let is_reliable = self.subprotocol.is_reliable();
+        let next = self.cursor_number();
         self.retain_observers(|number, observer| {
-            let is_sent = is_sent(number);
-            if is_sent {
+            if is_sent(number) {
                 observer.on_transmitted();
             }
-            is_reliable || !is_sent
+            is_reliable || number >= next
         });
     }
 

@@ -92,7 +92,10 @@ impl Outbox {
             while let Some(entry) = self.entries.get(index)
                 && entry.id <= notice.after
             {
-                index += 1;
+                index = match entry.message {
+                    Some(_) => index + 1,
+                    None => self.entries.end_of_run(index),
+                };
             }
             let replies = &mut self.socket.replies;
             let place = replies.place_last(base_number + index as u64);

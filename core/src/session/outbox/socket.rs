@@ -6,6 +6,7 @@ use std::task::Waker;
 use super::replies::{Replies, ReplyContent, ReplyPlace};
 use super::{Outbox, Ping};
 use crate::log::{CurrentTime, Time};
+use crate::session::RequestLimits;
 use crate::wire::{Close, CloseCode, Downstream, Encoding, SequenceId};
 
 /// The longest time for which the close of a socket whose token is refused waits for acks, in milliseconds.
@@ -103,6 +104,25 @@ pub(super) struct Socket {
     /// log. See `apply_early_ack`. Boxed, because it is rare.
     pub early_ack: Option<Box<SequenceId>>,
     times: SocketTimes,
+}
+
+/// [`RequestLimits`] in half the space, which keeps an idle outbox small.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PackedRequestLimits {
+    requests_max: u32,
+    request_bytes_max: u32,
+    reply_bytes_max: u32,
+}
+
+impl From<RequestLimits> for PackedRequestLimits {
+    fn from(limits: RequestLimits) -> Self {
+        let pack = |limit| u32::try_from(limit).unwrap_or(u32::MAX);
+        Self {
+            requests_max: pack(limits.requests_max),
+            request_bytes_max: pack(limits.request_bytes_max),
+            reply_bytes_max: pack(limits.reply_bytes_max),
+        }
+    }
 }
 
 impl Socket {
@@ -353,7 +373,7 @@ impl Outbox {
     /// Queues a WebSocket ping after all replies so far. Does nothing if the queued replies have reached
     /// `RequestLimits::reply_bytes_max`. Returns the writer to wake, if any.
     pub fn ping(&mut self, ping: Ping) -> Option<Waker> {
-        if self.socket.replies.bytes() >= self.request_limits.reply_bytes_max {
+        if self.socket.replies.bytes() >= self.request_limits.reply_bytes_max as usize {
             return None;
         }
         self.socket.unanswered_pings = self.socket.unanswered_pings.saturating_add(1);
@@ -436,9 +456,9 @@ impl Outbox {
     /// Returns true if the pending requests and replies are below their limits, so that the socket may be
     /// read.
     pub fn is_within_request_limits(&self) -> bool {
-        self.requests < self.request_limits.requests_max
-            && self.request_bytes < self.request_limits.request_bytes_max
-            && self.socket.replies.bytes() < self.request_limits.reply_bytes_max
+        self.requests < self.request_limits.requests_max as usize
+            && self.request_bytes < self.request_limits.request_bytes_max as usize
+            && self.socket.replies.bytes() < self.request_limits.reply_bytes_max as usize
     }
 
     /// Wakes a reader that has stopped at a limit, if the pending requests and replies are below their limits

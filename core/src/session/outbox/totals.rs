@@ -133,7 +133,7 @@ impl Outbox {
     /// Counts a walk over all entries. Each method that makes or begins one calls this.
     pub(super) fn count_walk(&self) {
         if let Some(counters) = &self.counters {
-            counters.add_visits(self.entries.len());
+            counters.add_visits(self.message_count());
         }
     }
 
@@ -158,7 +158,7 @@ impl Outbox {
         }
         if let Some(counters) = self.message_counters() {
             let Sums { messages, bytes } = &counters.adjusted;
-            messages.fetch_sub(self.entries.len(), Relaxed);
+            messages.fetch_sub(self.message_count(), Relaxed);
             bytes.fetch_sub(self.content_bytes, Relaxed);
             counters.move_fill_level(self.fill_level, 0);
         }
@@ -171,7 +171,7 @@ impl Outbox {
         }
         if let Some(counters) = self.message_counters() {
             let Sums { messages, bytes } = &counters.adjusted;
-            messages.fetch_add(self.entries.len(), Relaxed);
+            messages.fetch_add(self.message_count(), Relaxed);
             bytes.fetch_add(self.content_bytes, Relaxed);
         }
         self.update_fill_level();
@@ -181,6 +181,7 @@ impl Outbox {
     /// Counts the entries that a delivery has just added, and their content in bytes.
     #[inline]
     pub(super) fn on_added(&mut self, entries: usize, content_bytes: usize) {
+        self.message_count += entries as u32;
         self.content_bytes += content_bytes;
         let Some(counters) = self.message_counters() else {
             return;
@@ -197,6 +198,7 @@ impl Outbox {
         if entries == 0 && content_bytes == 0 {
             return;
         }
+        self.message_count -= entries as u32;
         self.content_bytes -= content_bytes;
         let Some(counters) = self.message_counters() else {
             return;
@@ -212,7 +214,7 @@ impl Outbox {
         let Some(counters) = self.message_counters() else {
             return;
         };
-        let by_messages = thousandths(self.entries.len(), self.limits.messages_max);
+        let by_messages = thousandths(self.message_count(), self.limits.messages_max);
         let by_bytes = thousandths(self.content_bytes, self.limits.bytes_max);
         let level = by_messages.max(by_bytes);
         counters.move_fill_level(self.fill_level, level);

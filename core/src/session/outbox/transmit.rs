@@ -136,7 +136,7 @@ impl Outbox {
             let is_reliable = self.subprotocol.is_reliable();
             let encoding = self.subprotocol.encoding();
             match entry.message {
-                None => {}
+                None => self.socket.cursor = self.entries.end_of_run(self.socket.cursor) - 1,
                 Some(message) if is_reliable && message.is_expired(now) => {
                     let content_bytes = message.content_bytes();
                     self.ack_floor_tracker.on_expired(content_bytes);
@@ -235,6 +235,7 @@ impl Outbox {
         if self.should_abort_write(attach_id, waker) || self.socket.is_token_refused() {
             return Poll::Ready(None);
         }
+        self.drop_expired_front();
         if let Some(groups) = self.take_due_removal() {
             self.drop_written();
             return Poll::Ready(Some(ReaderEvent::Removed(groups)));
@@ -244,8 +245,8 @@ impl Outbox {
             self.socket.cursor = 1;
         }
         if self.observers.is_some() {
-            let end = self.cursor_number();
-            self.notify_transmitted(|number| number < end);
+            let sent = message.is_some().then(|| self.base_number());
+            self.notify_transmitted(|number| Some(number) == sent);
         }
         self.drop_written();
         if message.is_some() || self.socket.closing.is_some() {
@@ -291,7 +292,7 @@ impl Outbox {
             return false;
         };
         let is_urgent = self.socket.closing.is_some()
-            || self.entries.len() > self.limits.messages_max / 2
+            || self.message_count as usize > self.limits.messages_max / 2
             || self.content_bytes > self.limits.bytes_max / 2;
         let is_sendable = entry
             .message
@@ -376,7 +377,7 @@ impl Outbox {
     }
 
     /// Returns the delivery number of the next entry to transmit.
-    fn cursor_number(&self) -> u64 {
+    pub(super) fn cursor_number(&self) -> u64 {
         self.base_number() + self.socket.cursor as u64
     }
 
@@ -394,16 +395,20 @@ impl Outbox {
         self.wake_reader();
     }
 
-    /// Removes the leading entries whose messages were dropped as expired, and requests an ack floor update
-    /// if there were any.
+    /// Removes the leading entries whose messages were replaced or dropped as expired, and requests an ack floor update
+    /// if any had expired.
     fn drop_expired_front(&mut self) {
-        let messages = self.entries.len();
-        // No message has the id 0, so this removes only expired entries.
+        let entries = self.entries.len();
+        let messages = self.message_count();
+        // No message has the id 0, so this removes only entries without a message.
         self.drop_up_to(0);
-        if self.entries.len() < messages {
-            self.ack_floor_tracker
-                .on_freed(messages - self.entries.len(), 0, &self.limits);
-            self.shrink_if_empty();
+        if self.entries.len() == entries {
+            return;
         }
+        if self.message_count() < messages {
+            self.ack_floor_tracker
+                .on_freed(messages - self.message_count(), 0, &self.limits);
+        }
+        self.shrink_if_empty();
     }
 }

@@ -82,6 +82,24 @@ pub fn permission_entry_bytes(group: &GroupName) -> usize {
     LITERAL_BYTES + group.as_str().len()
 }
 
+fn role_for_all_groups(permission: Permission) -> &'static str {
+    match permission {
+        Permission::JoinLeaveGroup => "webpubsub.joinLeaveGroup",
+        Permission::SendToGroup => "webpubsub.sendToGroup",
+    }
+}
+
+/// A session's permissions, each written as a role.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoleNames {
+    /// The roles that have an effect.
+    pub roles: Vec<String>,
+    /// What the application has granted since.
+    pub granted: Vec<String>,
+    /// What the application has revoked since. That takes precedence over `roles`.
+    pub revoked: Vec<String>,
+}
+
 impl Permissions {
     /// Builds permissions from roles. Unknown roles, invalid patterns, and patterns or entries beyond the
     /// limits on their number are ignored. Roles are sorted first, so their order in the token does not
@@ -136,10 +154,7 @@ impl Permissions {
         verb: &str,
         group: &GroupName,
     ) -> String {
-        let role = match permission {
-            Permission::JoinLeaveGroup => "webpubsub.joinLeaveGroup",
-            Permission::SendToGroup => "webpubsub.sendToGroup",
-        };
+        let role = role_for_all_groups(permission);
         // A client that starts to watch first leaves the companion group, to get a new list of members.
         let action = match (permission, group.as_str().strip_suffix(PRESENCE_SUFFIX)) {
             (Permission::JoinLeaveGroup, Some(watched)) => format!("watch group '{watched}'"),
@@ -169,6 +184,26 @@ impl Permissions {
             }
         }
         stored
+    }
+
+    /// Describes the permissions for an operator.
+    pub fn to_role_names(&self) -> RoleNames {
+        let mut names = RoleNames::default();
+        for permission in [Permission::JoinLeaveGroup, Permission::SendToGroup] {
+            let role = role_for_all_groups(permission);
+            let access = self.to_checkpoint(permission);
+            let for_group = |group: &GroupName| format!("{role}.{group}");
+            let for_pattern = |pattern: &String| format!("{role}s.{pattern}");
+            if access.allows_all {
+                names.roles.push(role.to_owned());
+            }
+            names.roles.extend(access.patterns.iter().map(for_pattern));
+            names.roles.extend(access.allowed.iter().map(for_group));
+            names.granted.extend(access.granted.iter().map(for_group));
+            names.revoked.extend(access.denied.iter().map(for_group));
+        }
+        names.roles.extend(self.subscription_roles());
+        names
     }
 
     /// Returns the roles that give access to subscriptions, for a checkpoint.
@@ -624,5 +659,19 @@ mod tests {
             permissions.check_change(Permission::JoinLeaveGroup, &one_more, true, 0),
             Ok(())
         );
+    }
+
+    #[test]
+    fn a_checkpoint_keeps_grants_and_revocations_apart() {
+        let group = |name| GroupName::new(name).unwrap();
+        let mut before = Permissions::from_roles(&["webpubsub.sendToGroups.a*".to_owned()]);
+        before.grant(Permission::SendToGroup, &group("granted"));
+        before.revoke(Permission::SendToGroup, &group("a-revoked"));
+        let [join, send] = [Permission::JoinLeaveGroup, Permission::SendToGroup]
+            .map(|permission| before.to_checkpoint(permission));
+        let after = Permissions::restore(join, send, &[]);
+        let allowed = ["granted", "a-revoked", "a-other"]
+            .map(|name| after.allows(Permission::SendToGroup, &group(name)));
+        assert_eq!(allowed, [true, false, true]);
     }
 }

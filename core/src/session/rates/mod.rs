@@ -16,12 +16,12 @@ mod reservation;
 pub use allowance::{RateLimits, UserRates};
 pub use bucket::{Bucket, Rate};
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::limits::shrink_if_empty;
 use super::requests::reused_ack_id_error;
 use super::{AckIdStatus, AckWindow, Arrival, Request, RequestLimits, RequestQueue};
-use crate::log::{Fingerprint, Time};
+use crate::log::{DeliveryId, Fingerprint, Time};
 use crate::wire::{AckError, Downstream, ErrorName, Upstream, UserId};
 use allowance::{Cost, SessionRates};
 use reservation::Tokens;
@@ -35,6 +35,10 @@ pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 /// client was offline, in milliseconds. It covers the pause of up to 6.4 s before the official clients resend
 /// a request.
 const CATCH_UP_MS: u64 = 10_000;
+
+/// A lease gets this many free extensions within its duration. Our clients extend it three times, and two earlier
+/// extensions may arrive late.
+const FREE_EXTENSIONS_PER_LEASE: u8 = 5;
 
 /// A session's token buckets and delayed requests. They outlive the socket, so a resume does not refill the
 /// buckets.
@@ -57,6 +61,10 @@ pub struct Throttle {
     free_duplicates: usize,
     /// The period for which the client was offline before its last resume, if it has resumed.
     outage: Option<Outage>,
+    /// The number of extensions that `exempt_extension` has let pass for each lease, until that count starts again.
+    extended: BTreeMap<DeliveryId, u8>,
+    /// The same leases, each with that time.
+    extended_until: BTreeSet<(Time, DeliveryId)>,
 }
 
 /// The period for which the client was offline before its last resume. It is measured from the session's last
@@ -90,6 +98,8 @@ impl Throttle {
             was_overfull: false,
             free_duplicates: 0,
             outage: None,
+            extended: BTreeMap::new(),
+            extended_until: BTreeSet::new(),
         }
     }
 
@@ -105,6 +115,25 @@ impl Throttle {
     pub fn push(&mut self, arrival: Arrival, request: Request) {
         self.delayed_bytes += request.bytes;
         self.delayed.push_back((arrival, request));
+    }
+
+    /// Returns true if an extension of `lease` may pass without a charge. `lease_ms` is the lease's duration.
+    pub fn exempt_extension(&mut self, now: Time, lease: DeliveryId, lease_ms: u64) -> bool {
+        while let Some(&(until, due)) = self.extended_until.first()
+            && until <= now
+        {
+            self.extended_until.pop_first();
+            self.extended.remove(&due);
+        }
+        let count = self.extended.get(&lease).copied().unwrap_or(0);
+        if self.was_overfull || count == FREE_EXTENSIONS_PER_LEASE {
+            return false;
+        }
+        if count == 0 {
+            self.extended_until.insert((now.plus_ms(lease_ms), lease));
+        }
+        self.extended.insert(lease, count + 1);
+        true
     }
 
     /// Returns the number of delayed requests.

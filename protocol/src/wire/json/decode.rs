@@ -161,7 +161,11 @@ fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeE
     if let Some(stream) = object.object(Property::Stream)? {
         return stream_request(&stream, stream_start(object, &stream, group)?, ack_id);
     }
-    Ok(publish(frame, object, group)?.into_request(ack_id))
+    Ok(publish(frame, object, group)?.into_request(ack_id, is_latest(object)?))
+}
+
+fn is_latest(object: &Object<'_>) -> Result<bool, DecodeError> {
+    Ok(object.boolean(Property::Latest)?.unwrap_or(false))
 }
 
 /// Reads the payload, metadata, `noEcho` and `ttlSeconds` of a `sendToGroup` request, or of a message in a
@@ -208,6 +212,9 @@ fn ttl_seconds(object: &Object<'_>) -> Result<u16, DecodeError> {
 fn transaction(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
     let mut messages = Vec::new();
     object.for_each_object(Property::Messages, |item| {
+        if is_latest(item)? {
+            return Err(Property::Latest.invalid());
+        }
         let message = publish(frame, item, group(item)?)?;
         // Keep one message more than the limit, so that the request is later refused as too long.
         if messages.len() <= TRANSACTION_MESSAGES_MAX {
@@ -288,7 +295,7 @@ fn stream_request(
 
 /// Reads the start of a stream. `object` is a `sendToGroup` request, and `stream` is the value of its
 /// `stream` property. A start may not have a payload, so the result is `UnsupportedStart` if the request has
-/// `data` other than `null` or an empty string.
+/// `data` other than `null` or an empty string, or has `latest`.
 fn stream_start(
     object: &Object<'_>,
     stream: &Object<'_>,
@@ -315,7 +322,7 @@ fn stream_start(
     let has_data = object
         .non_null_text(Property::Data)
         .is_some_and(|data| data != r#""""#);
-    Ok(if has_data {
+    Ok(if has_data || is_latest(object)? {
         StreamAction::UnsupportedStart
     } else {
         StreamAction::Start(Box::new(options))
@@ -419,6 +426,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
         revision: object.integer(Property::Revision)?,
         part: object.saturating_u32(Property::Part)?.unwrap_or(0),
+        is_separate: false,
         detail: MessageDetail::decode(stream_part(object)?, delivery(object)?),
     };
     Ok(ServerMessage::Message {

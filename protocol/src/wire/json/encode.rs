@@ -254,9 +254,11 @@ impl Properties for Upstream {
                 ack_id,
                 no_echo,
                 ttl_seconds,
+                is_latest,
             } => {
                 group_request(object, "sendToGroup", group, *ack_id)?;
                 payload.write(object)?;
+                flag(object, "latest", *is_latest)?;
                 publish_options(object, *no_echo, *ttl_seconds, metadata)
             }
             Self::Transaction {

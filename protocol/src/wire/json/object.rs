@@ -67,6 +67,7 @@ properties! {
     Interrupted = "interrupted",
     InvocationId = "invocationId",
     KnownFrom = "knownFrom",
+    Latest = "latest",
     Lease = "lease",
     Message = "message",
     MessageBytesMax = "messageBytesMax",

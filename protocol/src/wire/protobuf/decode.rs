@@ -434,6 +434,7 @@ fn tombstone(ended: &system_message::Ended) -> Result<Tombstone, DecodeError> {
 /// Decodes a publish, or the start of a stream if the request has a `stream` field.
 fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, DecodeError> {
     let group = group_name(&send.group)?;
+    let is_latest = send.latest.unwrap_or(false);
     if let Some(stream) = send.stream {
         let options = StreamOptions {
             group,
@@ -444,7 +445,7 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
             lease: StreamLease::decode(stream.subscription, stream.delivery),
         };
         let has_data = payload(frame, send.data)?.is_some_and(|payload| !payload.bytes.is_empty());
-        let action = if has_data {
+        let action = if has_data || is_latest {
             StreamAction::UnsupportedStart
         } else {
             StreamAction::Start(Box::new(options))
@@ -459,6 +460,7 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
         ack_id: send.ack_id,
         no_echo: send.no_echo.unwrap_or(false),
         ttl_seconds: ttl_seconds(send.ttl_seconds)?,
+        is_latest,
     })
 }
 
@@ -536,6 +538,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
         metadata: Metadata::new(&data.metadata)?,
         revision: data.revision,
         part: data.part,
+        is_separate: false,
         detail: MessageDetail::decode(
             data.stream.map(stream_part).transpose()?,
             data.delivery.map(delivery),

@@ -236,6 +236,7 @@ fn to_request(message: &Upstream) -> Request {
             ack_id,
             no_echo,
             ttl_seconds,
+            is_latest,
         } => Request::SendToGroup(schema::SendToGroup {
             group: group.to_string(),
             ack_id: *ack_id,
@@ -244,6 +245,7 @@ fn to_request(message: &Upstream) -> Request {
             ttl_seconds: (*ttl_seconds != 0).then_some(u32::from(*ttl_seconds)),
             metadata: metadata(entries),
             stream: None,
+            latest: is_latest.then_some(true),
         }),
         Upstream::Transaction {
             messages,
@@ -378,6 +380,7 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
                 ack_id,
                 data: None,
                 no_echo: options.no_echo.then_some(true),
+                latest: None,
                 ttl_seconds: (options.ttl_seconds != 0).then_some(options.ttl_seconds.into()),
                 metadata: metadata(&options.metadata),
                 stream: Some(schema::StreamStart {

@@ -69,6 +69,9 @@ pub struct SendToGroup {
     >,
     #[prost(message, optional, tag = "7")]
     pub stream: ::core::option::Option<StreamStart>,
+    /// Replaces this session's earlier such message to the group, where that still waits.
+    #[prost(bool, optional, tag = "1001")]
+    pub latest: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Event {

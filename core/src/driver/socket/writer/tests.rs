@@ -147,6 +147,7 @@ impl Fixture {
             metadata: Metadata::default(),
             revision: None,
             part: 0,
+            is_separate: false,
             detail: None,
         };
         self.outbox.lock().deliver(&SharedMessage::new(

@@ -8,12 +8,12 @@
 //! may take long. So the hub does it in batches between two records (R15). The next record and the next
 //! checkpoint wait until that pruning is done, and so see the same buffers on every gateway.
 //!
-//! While the hub's history is above its limit on bytes, `usage` chooses the group to prune.
+//! While the hub's history is above its limit on bytes, or that of a `HistoryCut` record, `usage` chooses the group to prune.
 //!
 //! A buffer whose messages have all been pruned stays as an empty buffer, which holds only the mark of its
 //! last message. A rewind needs that mark to tell whether it has missed messages.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
+use std::collections::{BTreeMap, BTreeSet, vec_deque};
 use std::hash::{Hash, Hasher};
 use std::num::NonZeroU64;
 use std::ops::Bound;
@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
+use super::buffer::{Buffer, BufferEntry, is_of_stream_before};
 use super::pages::{BufferPage, Pages};
 use super::partial_sends::PartialSends;
 use super::usage::Usage;
@@ -45,10 +46,6 @@ const NAME_BYTES: usize = 128;
 const EMPTY_BYTES_MAX: usize = if cfg!(test) { 8 } else { 100_000 } * HISTORY_MESSAGE_BYTES;
 /// The cost of adding or pruning a message, in steps.
 const MESSAGE_STEPS: usize = 20;
-
-/// A message's number in [`Pages`], and the message. `Pages` numbers the messages and empty buffers of all
-/// groups in order of arrival, for checkpoints.
-type BufferEntry = (u64, Arc<HistoryMessage>);
 
 /// The history buffers. This is hub-wide state.
 #[derive(Debug, Default)]
@@ -81,6 +78,8 @@ pub struct History {
     /// `Some` from a change of rules until all buffers follow the new rules. `prune` adapts the buffers in
     /// the order of their groups' names, and continues from this bound.
     adapt_from: Option<Bound<GroupName>>,
+    /// The limit of a `HistoryCut` record, in bytes, until `prune` has met it.
+    cut_to: Option<u64>,
     /// The offset of the last record from which a message was kept. Checkpoints store neither this field nor
     /// those below.
     last_kept: Option<Offset>,
@@ -89,20 +88,10 @@ pub struct History {
     last_expiry: Time,
     /// The number of messages that were pruned to stay within `history_bytes_max`.
     pub(super) evicted_count: u64,
+    /// The size of all messages that were ever added to a buffer, in bytes.
+    pub(super) added_bytes: u64,
     /// The work done since the last call of `take_steps`, in steps.
     pub(super) steps_used: usize,
-}
-
-#[derive(Debug, Default)]
-struct Buffer {
-    /// The messages, oldest first.
-    entries: VecDeque<BufferEntry>,
-    /// The number of messages, where a stream counts as one.
-    count: usize,
-    /// The buffer's time in `History::expiry_queue`. No message expires before it. When a new message pushes
-    /// the oldest out of a full buffer, this time is not updated, which saves work on each publish. The cost
-    /// is one check that finds nothing expired.
-    due_at: Time,
 }
 
 /// The size of a hub's history.
@@ -120,7 +109,7 @@ pub struct HistorySize {
 #[derive(Debug, Clone)]
 pub struct HistoryView<'a> {
     entries: vec_deque::Iter<'a, BufferEntry>,
-    /// Streams that begin before this offset have expired, although some of their parts are in `entries`.
+    /// Streams that begin before this offset are pruned or have expired, although some of their parts are in `entries`.
     streams_from: Offset,
     /// The mark of the newest message that may be missing.
     pub(super) pruned: Mark,
@@ -135,7 +124,7 @@ impl<'a> HistoryView<'a> {
     pub fn messages(&self) -> impl DoubleEndedIterator<Item = &'a Arc<HistoryMessage>> + use<'a> {
         let from = self.streams_from;
         let messages = self.entries.clone().map(|(_, message)| message);
-        messages.filter(move |message| message.stream_start().is_none_or(|first| first >= from))
+        messages.filter(move |message| !is_of_stream_before(message, from))
     }
 
     /// Returns the offset of the last pruned message. No message of a later record is missing. A record may
@@ -245,7 +234,7 @@ impl History {
             (group, mark).hash(&mut hasher);
         }
         for (group, buffer) in &self.buffers {
-            for (_, kept) in &buffer.entries {
+            for kept in buffer.messages() {
                 (
                     group,
                     kept.message_ref,
@@ -272,6 +261,15 @@ impl History {
     pub fn memory_bytes(&self) -> usize {
         let buffer_bytes = self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES;
         self.usage.bytes + buffer_bytes + self.partial_sends.memory_bytes()
+    }
+
+    /// Iterates over the groups that have messages, in the order of their names from `from` on, with their counts.
+    pub fn counts_from(
+        &self,
+        from: Bound<&GroupName>,
+    ) -> impl Iterator<Item = (&GroupName, usize)> {
+        let buffers = self.buffers.range::<GroupName, _>((from, Bound::Unbounded));
+        buffers.map(|(group, buffer)| (group, buffer.count()))
     }
 
     /// Returns true if a message of the record at `offset` was added to a history buffer. `offset` must be
@@ -310,19 +308,19 @@ impl History {
         };
         let mut count = 0;
         if let Some(buffer) = self.buffers.get(group) {
-            let entries = &buffer.entries;
+            let entries = buffer.entries();
+            view.streams_from = buffer.start();
             let expired = entries.partition_point(|(_, kept)| expiry(kept.time, rule) <= time);
             view.entries = entries.range(expired..);
             view.pruned = entries.front()?.1.previous;
             view.pruned = view.pruned.max(self.hole_of(group));
-            count = buffer.count;
+            count = buffer.count();
             if let Some((_, last_expired)) = entries.range(..expired).next_back() {
                 // A stream expires with its first part, so the newest missing message may be a later part.
                 let from = MessageRef::after(last_expired.message_ref.offset).offset;
                 view.streams_from = from;
                 let mut later = view.entries.clone().map(|(_, kept)| kept);
-                let hidden =
-                    later.rfind(|kept| kept.stream_start().is_some_and(|first| first < from));
+                let hidden = later.rfind(|kept| is_of_stream_before(kept, from));
                 let last_missing = hidden.unwrap_or(last_expired);
                 view.pruned = view.pruned.max(last_missing.mark());
                 // Report no eviction: any evicted message was older than these, so it would have expired too.
@@ -346,8 +344,7 @@ impl History {
 
     /// Returns the mark of the newest message that is missing from a group's buffer, if it has one.
     fn last_lost(&self, group: &GroupName) -> Mark {
-        let buffer = self.buffers.get(group);
-        if let Some((_, oldest)) = buffer.and_then(|buffer| buffer.entries.front()) {
+        if let Some(oldest) = self.buffers.get(group).and_then(Buffer::oldest) {
             return oldest.previous.max(self.hole_of(group));
         }
         let empty = self.empty.get(group);
@@ -404,6 +401,7 @@ impl History {
                 continue;
             };
             message.set_place(mark.offset.0, part);
+            message.is_separate = source.is_separable();
             // The payload may share a buffer of unknown size, which `history_bytes_max` does not count.
             message.payload.bytes = unshare(message.payload.bytes);
             let message_ref = MessageRef {
@@ -411,6 +409,7 @@ impl History {
                 part,
             };
             let time = mark.time;
+            self.added_bytes += (HISTORY_MESSAGE_BYTES + message.content_bytes()) as u64;
             self.push(
                 group,
                 HistoryMessage {
@@ -435,9 +434,9 @@ impl History {
     fn push(&mut self, group: &GroupName, mut message: HistoryMessage, rule: &HistoryRule) {
         let buffer = self.buffers.get_mut(group);
         if !message.is_counted() {
-            let oldest = buffer.as_ref().and_then(|buffer| buffer.entries.front());
+            let oldest = buffer.as_deref().and_then(Buffer::oldest);
             let start = message.stream_start();
-            if oldest.is_none_or(|(_, oldest)| Some(oldest.message_ref.offset) > start) {
+            if oldest.is_none_or(|oldest| Some(oldest.message_ref.offset) > start) {
                 // The stream has been pruned, or began before the group had a rule.
                 if self.may_have_evicted(self.last_lost(group)) {
                     self.evicted_through = message.message_ref.offset;
@@ -445,7 +444,7 @@ impl History {
                 return self.set_pruned(group, message.mark());
             }
         }
-        let Some(Buffer { entries, count, .. }) = buffer else {
+        let Some(buffer) = buffer else {
             let empty = self.remove_empty(group);
             message.previous = empty.unwrap_or_else(|| self.unknown_mark(rule));
             let (entry, bytes) = push_to_pages(&mut self.pages, message);
@@ -455,7 +454,7 @@ impl History {
             }
             return;
         };
-        if let Some((_, last)) = entries.back() {
+        if let Some(last) = buffer.newest() {
             message.previous = last.mark();
             if let (Sender::Group { group, .. }, Sender::Group { group: shared, .. }) =
                 (&mut message.message.sender, &last.message.sender)
@@ -467,20 +466,17 @@ impl History {
         self.last_expiry = self.last_expiry.max(expiry(message.time, rule));
         let holder = message.holder;
         let messages_max = rule.messages_max as usize;
-        *count += usize::from(message.is_counted());
         let mut replaced_bytes = 0;
-        if *count > messages_max
+        if buffer.count() + usize::from(message.is_counted()) > messages_max
             && self.holes.is_empty()
-            && let Some((number, _)) = entries
-                .pop_front_if(|(_, kept)| kept.stream_start().is_none() && kept.holder == holder)
+            && let Some(number) = buffer.pop_plain(holder)
         {
-            *count -= 1;
             replaced_bytes = self.pages.remove(number, false);
         }
         let (entry, bytes) = push_to_pages(&mut self.pages, message);
-        entries.push_back(entry);
+        buffer.push(entry);
         self.usage.update(holder, group, replaced_bytes, bytes);
-        if *count > messages_max {
+        if buffer.count() > messages_max {
             self.prune_oldest(group, false);
         }
     }
@@ -488,8 +484,7 @@ impl History {
     /// Notes that a group does not keep the message at `mark`, although it may keep older ones.
     fn set_pruned(&mut self, group: &GroupName, mark: Mark) {
         let mark = mark.max(self.holes.remove(group).unwrap_or_default());
-        let buffer = self.buffers.get(group);
-        if let Some((_, oldest)) = buffer.and_then(|buffer| buffer.entries.front()) {
+        if let Some(oldest) = self.buffers.get(group).and_then(Buffer::oldest) {
             if mark > oldest.previous {
                 self.holes.insert(group.clone(), mark);
             }
@@ -517,6 +512,7 @@ impl History {
         old.pages.clear();
         self.pages = old.pages;
         self.evicted_count = old.evicted_count;
+        self.added_bytes = old.added_bytes;
         self.steps_used = old.steps_used + old.usage.count;
         self.partial_sends.forget_through(offset);
         self.last_message = Mark {
@@ -546,10 +542,26 @@ impl History {
         }
     }
 
+    /// Applies a `HistoryCut` record. The messages are dropped by [`History::prune`].
+    pub fn cut_to(&mut self, bytes_max: u64) {
+        self.cut_to = Some(bytes_max);
+    }
+
+    /// Returns the limit for a `HistoryCut` record that brings `memory_bytes` down to about `target_bytes`, or `None` if
+    /// no cut is needed.
+    pub fn limit_for(&self, target_bytes: usize) -> Option<u64> {
+        let memory_bytes = self.memory_bytes();
+        let larger_part = self.usage.bytes.max(self.empty_bytes);
+        let is_needed = memory_bytes > target_bytes && larger_part > 0;
+        is_needed
+            .then(|| (larger_part as u128 * target_bytes as u128 / memory_bytes as u128) as u64)
+    }
+
     /// Returns true if [`History::prune`] has work at the fold's `time`.
     #[inline]
     pub fn needs_pruning(&self, rules: &HubRules, time: Time) -> bool {
         self.adapt_from.is_some()
+            || self.cut_to.is_some()
             || self.first_expiry().is_some_and(|due_at| due_at <= time)
             || self.usage.bytes as u64 > rules.current().history_bytes_max
             || self.empty_bytes > EMPTY_BYTES_MAX
@@ -558,10 +570,12 @@ impl History {
     /// Does one piece of the pruning that is due. Call it only while `needs_pruning` returns true.
     ///
     /// It does the first of these that is needed: adapts one buffer to new rules, prunes one buffer's expired
-    /// messages, prunes one message or stream to meet `history_bytes_max`, or forgets one empty buffer.
+    /// messages, prunes one message or stream to meet `history_bytes_max` or a cut, forgets one empty buffer, or ends the cut.
     /// This order is fixed, so the result does not depend on where a batch ends.
     pub fn prune(&mut self, rules: &HubRules, time: Time) {
         self.steps_used += MESSAGE_STEPS;
+        let cut_to = self.cut_to.unwrap_or(u64::MAX);
+        let bytes_max = rules.current().history_bytes_max.min(cut_to);
         if let Some(from) = self.adapt_from.take() {
             let range = (from.as_ref(), Bound::Unbounded);
             let with_messages = self
@@ -585,20 +599,23 @@ impl History {
             .filter(|(due_at, _)| *due_at <= time)
         {
             self.enforce_rule(&group.clone(), rules, time);
-        } else if self.usage.bytes as u64 > rules.current().history_bytes_max {
-            let bytes_max = rules.current().history_bytes_max;
+        } else if self.usage.bytes as u64 > bytes_max {
             let buffers = &self.buffers;
-            let is_single = |group: &_| buffers.get(group).is_some_and(|buffer| buffer.count == 1);
+            let is_single =
+                |group: &_| buffers.get(group).is_some_and(|buffer| buffer.count() == 1);
             let Some(group) = self.usage.group_to_prune(bytes_max, &self.pages, is_single) else {
                 return;
             };
             self.evicted_count += 1;
             self.prune_oldest(&group, false);
             self.evicted_through = self.evicted_through.max(self.last_lost(&group).offset);
-        } else if let Some((_, group)) = self.empty_queue.first().cloned()
+        } else if self.empty_bytes as u64 > cut_to.min(EMPTY_BYTES_MAX as u64)
+            && let Some((_, group)) = self.empty_queue.first().cloned()
             && let Some(mark) = self.remove_empty(&group)
         {
             self.default_pruned_mark = self.default_pruned_mark.max(mark);
+        } else {
+            self.cut_to = None;
         }
     }
 
@@ -610,18 +627,15 @@ impl History {
             self.remove_empty(group);
             return;
         };
-        while let Some(Buffer {
-            entries,
-            count,
-            due_at,
-        }) = self.buffers.get_mut(group)
-            && let Some(((_, oldest), (_, newest))) = entries.front().zip(entries.back())
+        while let Some(buffer) = self.buffers.get_mut(group)
+            && let Some((oldest, newest)) = buffer.oldest().zip(buffer.newest())
         {
-            if *count <= rule.messages_max as usize && expiry(oldest.time, rule) > time {
-                self.expiry_queue.remove(&(*due_at, group.clone()));
-                *due_at = expiry(oldest.time, rule);
-                self.expiry_queue.insert((*due_at, group.clone()));
+            let due_at = expiry(oldest.time, rule);
+            if buffer.count() <= rule.messages_max as usize && due_at > time {
                 self.last_expiry = self.last_expiry.max(expiry(newest.time, rule));
+                self.expiry_queue.remove(&(buffer.due_at, group.clone()));
+                self.expiry_queue.insert((due_at, group.clone()));
+                buffer.due_at = due_at;
                 return;
             }
             self.prune_oldest(group, false);
@@ -634,37 +648,18 @@ impl History {
         let Some(buffer) = self.buffers.get_mut(group) else {
             return;
         };
-        let entries = &mut buffer.entries;
-        let stream = entries
-            .front()
-            .and_then(|(_, oldest)| oldest.stream_start());
-        // Look no further than the stream's end, so that a short stream is cheap to prune from a long buffer.
-        let is_last = |kept: &HistoryMessage| {
-            kept.stream_start() == stream && kept.message.stream().is_none_or(|part| part.is_end)
-        };
-        let last = entries.iter().position(|(_, kept)| is_last(kept));
-        let len = last.map_or(entries.len(), |last| last + 1);
         let mut mark = Mark::default();
-        let mut others = Vec::new();
-        for (number, kept) in entries.drain(..len) {
-            if kept.stream_start() != stream {
-                others.push((number, kept));
-                continue;
-            }
+        let swept = buffer.remove_oldest(|(number, kept)| {
             mark = kept.mark();
             self.steps_used += MESSAGE_STEPS;
-            let bytes = self.pages.remove(number, must_erase);
+            let bytes = self.pages.remove(*number, must_erase);
             self.usage.update(kept.holder, group, bytes, 0);
-        }
-        for entry in others.into_iter().rev() {
-            entries.push_front(entry);
-        }
-        buffer.count = buffer.count.saturating_sub(1);
-        if entries.is_empty() {
+            bytes
+        });
+        self.steps_used += swept;
+        if buffer.oldest().is_none() {
             self.expiry_queue.remove(&(buffer.due_at, group.clone()));
             self.buffers.remove(group);
-        } else if entries.len() < entries.capacity() / 4 {
-            entries.shrink_to(2 * entries.len());
         }
         self.set_pruned(group, mark);
     }
@@ -680,20 +675,12 @@ impl History {
         let expires_at = expiry(entry.1.time, rule);
         self.last_expiry = self.last_expiry.max(expires_at);
         self.usage.update(entry.1.holder, group, 0, bytes);
-        let count = usize::from(entry.1.is_counted());
         if let Some(buffer) = self.buffers.get_mut(group) {
-            buffer.count += count;
-            return buffer.entries.push_back(entry);
+            return buffer.push(entry);
         }
         self.expiry_queue.insert((expires_at, group.clone()));
-        self.buffers.insert(
-            group.clone(),
-            Buffer {
-                entries: [entry].into(),
-                count,
-                due_at: expires_at,
-            },
-        );
+        self.buffers
+            .insert(group.clone(), Buffer::new(entry, expires_at));
     }
 
     /// Adds an empty buffer that is in `pages` to the indexes.

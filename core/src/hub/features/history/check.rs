@@ -23,6 +23,7 @@ pub struct RewindCheck<'a> {
     pub state: &'a HubState,
     pub epoch: &'a LogEpoch,
     pub now: Time,
+    pub is_rule_change_waiting: bool,
 }
 
 impl<'a> RewindCheck<'a> {
@@ -32,6 +33,7 @@ impl<'a> RewindCheck<'a> {
             state: ctx.state,
             epoch: ctx.epoch,
             now: ctx.now,
+            is_rule_change_waiting: ctx.config.is_rule_change_waiting,
         }
     }
 
@@ -49,7 +51,7 @@ impl<'a> RewindCheck<'a> {
     ///
     /// Only a join that requests a rewind other than a continuation can fail. The errors are:
     ///
-    /// * `NoHistory`: none of `groups` has a history rule. If `groups` is empty, the join fails only if the
+    /// * `NoHistory` or `NoHistoryYet`: none of `groups` has a history rule. If `groups` is empty, the join fails only if the
     ///   hub has no history rule at all.
     /// * `TooMany`: the rewind asks for a count above `REWIND_MESSAGES_MAX`.
     /// * `Compacted`: the rewind starts at a position whose epoch is not the log's, or after which a
@@ -86,6 +88,9 @@ impl<'a> RewindCheck<'a> {
         }
         let may_get_history = groups.is_empty() && !self.state.rules.current().history.is_empty();
         if views.is_empty() && !may_get_history {
+            if self.is_rule_change_waiting {
+                return Err(RewindError::NoHistoryYet);
+            }
             return Err(RewindError::NoHistory);
         }
         plan.start = Some(self.start_of(asked, seen, groups, &views)?);

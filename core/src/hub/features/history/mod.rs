@@ -2,20 +2,23 @@
 //! message. A group has history if one of the hub's history rules matches its name. That rule says how many
 //! messages the group keeps, and for how long.
 //!
-//! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints,
+//! * `buffers`: the history buffers, which are hub-wide state. `buffer` is one of them, `pages` arranges them for checkpoints,
 //!   `usage` chooses what a full history drops, and `state` applies records to them.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
+//! * `losses`: finds out whether a change of rules would drop messages.
 //! * `partial_sends`: remembers the sends that history can't keep, so that a continuation reports its gap.
 //! * `listing`: reads pages of a group's messages for the application, from its buffer and the retained log.
 //! * `reader`: tells a reader of events where its messages begin.
 //! * `whole_streams`: the rules on streams that rewinds and listings share.
 //! * `positions`: adds positions and the outcomes of rewinds to acks and other responses.
 
+mod buffer;
 pub mod buffers;
 pub mod cache;
 pub mod check;
 pub mod listing;
+pub mod losses;
 pub mod pages;
 mod partial_sends;
 pub mod positions;
@@ -34,11 +37,12 @@ use std::sync::Arc;
 
 use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
-use crate::log::{Body, Receipt, SessionRecord, Time};
-use crate::session::{Charge, MemoryBudget, Throttle};
+use crate::log::{Body, HistoryRecord, Receipt, SessionRecord, Time};
+use crate::session::{AckFloorQueue, HistoryShare, MemoryBudget, Throttle};
 use crate::wire::RewindOutcome;
 use cache::{CLEANUP_INTERVAL_MS, RewindCache};
 
@@ -51,11 +55,16 @@ const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// The number of rewound messages that count as one more join against the rate limits.
 const MESSAGES_PER_JOIN: u32 = 100;
 
-/// Charges a hub's history to the memory budget. In an idle hub, also appends the empty records that
-/// advance the fold's time, so that expired messages are pruned.
+/// Charges a hub's history to the pool that all hubs share, and appends a cut when that pool asks for one. In an idle hub,
+/// also appends the empty records that advance the fold's time, so that expired messages are pruned.
 #[derive(Debug)]
 pub struct HistoryUpkeep {
-    charge: Charge,
+    /// `None` until the hub has history.
+    share: Option<HistoryShare>,
+    /// `History::added_bytes` as of the last update of `share`.
+    charged_bytes: u64,
+    /// True while a `HistoryCut` record is in flight.
+    is_cutting: bool,
     pub cache: RewindCache,
     /// The number of messages pruned to keep the hub's whole history within its byte limit, as of the last
     /// update of the statistics.
@@ -67,9 +76,11 @@ pub struct HistoryUpkeep {
 }
 
 impl Feature for HistoryUpkeep {
-    fn new(budget: &Arc<MemoryBudget>) -> Self {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
         Self {
-            charge: budget.history().charge(budget.application(), 0),
+            share: None,
+            charged_bytes: 0,
+            is_cutting: false,
             cache: RewindCache::default(),
             reported_evictions: 0,
             timer: None,
@@ -116,24 +127,61 @@ impl Feature for HistoryUpkeep {
         }
     }
 
-    /// Updates the memory charge, the timers and the statistics, which leave out the pruning of a replay.
+    fn on_resolved(&mut self, _: &mut LiveContext, validated: &ValidatedRecord) {
+        if let Body::History(HistoryRecord::HistoryCut(_)) = validated.record.body {
+            self.is_cutting = false;
+        }
+    }
+
+    /// Proposes the cut that the pool has asked for. Any gateway may, because each has its own memory. A cut states a
+    /// size, so two gateways that ask for the same drop no more than one.
     #[inline]
-    fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
-        let history = &ctx.state.history;
-        if history.memory_bytes() == 0 && self.charge.amount() == 0 {
-            return;
+    fn after_input(&mut self, ctx: &mut LiveContext) {
+        if !self.is_cutting
+            && let Some(level) = self.share.as_ref().and_then(HistoryShare::take_cut)
+            && ctx.role.is_live()
+            && ctx.role.allows_second_version(ctx.state)
+            && let Some(bytes_max) = ctx.state.history.limit_for(level)
+        {
+            self.is_cutting = true;
+            let cut = HistoryRecord::HistoryCut(bytes_max);
+            ctx.propose(Body::History(cut), Purpose::Background);
         }
-        self.charge.set(history.memory_bytes());
-        if batch.was_live {
-            ctx.stats.history_evicted += history.evicted_count - self.reported_evictions;
-        }
-        self.reported_evictions = history.evicted_count;
-        self.set_timer(ctx);
-        self.set_cache_timer(ctx);
     }
 }
 
 impl HistoryUpkeep {
+    /// Updates the memory charge, the timers and the statistics, which leave out the pruning of a replay. `wakeup` wakes
+    /// the hub.
+    #[inline]
+    pub fn update(
+        &mut self,
+        ctx: &mut LiveContext,
+        batch: AppliedBatch,
+        wakeup: &Arc<AckFloorQueue>,
+    ) {
+        let history = &ctx.state.history;
+        let memory_bytes = history.memory_bytes();
+        if memory_bytes == 0 && self.share.as_ref().is_none_or(|share| share.bytes() == 0) {
+            return;
+        }
+        let join = || ctx.budget.join_history_pool(Arc::clone(wakeup));
+        let share = self.share.get_or_insert_with(join);
+        if batch.was_live {
+            share.update(
+                memory_bytes,
+                (history.added_bytes - self.charged_bytes) as usize,
+            );
+            ctx.stats.history_evicted += history.evicted_count - self.reported_evictions;
+        } else {
+            share.restore(memory_bytes);
+        }
+        self.charged_bytes = history.added_bytes;
+        self.reported_evictions = history.evicted_count;
+        self.set_timer(ctx);
+        self.set_cache_timer(ctx);
+    }
+
     /// Cleans up the cache of rewound messages, and sets its timer again.
     pub fn on_cache_timer(&mut self, ctx: &mut LiveContext) {
         self.cache_timer = None;

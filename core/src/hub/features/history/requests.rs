@@ -29,6 +29,7 @@ pub fn plan_rewind(
         state: batch.state,
         epoch: batch.epoch,
         now: batch.now,
+        is_rule_change_waiting: batch.config.is_rule_change_waiting,
     };
     check.plan(
         asked,

@@ -71,6 +71,7 @@ impl State for History {
                 state.history.delete(group);
                 state.hide_retained_messages(group, offset);
             }
+            HistoryRecord::HistoryCut(bytes_max) => state.history.cut_to(*bytes_max),
             // This is for `retention`.
             HistoryRecord::LogStart(_) => {}
         }

@@ -12,6 +12,13 @@
 //! | the same, with 10 MiB of it in one group | that group's oldest message |
 //! | 40 MiB that many users have sent to one group | that group's oldest message |
 //!
+//! If several holders exceed their share, the largest loses first. Suppose that a server has filled all 64 MiB, and
+//! many users then write in one room. The server's messages go until the room has grown to 32 MiB, and then the room's
+//! own. A publisher that is five times as busy as another, and holds as much, keeps its messages a fifth as long.
+//!
+//! A group with only one message or stream may hold three quarters of the limit. But if that message's publisher
+//! exceeds its own share, the message can still go as that publisher's oldest.
+//!
 //! The choice depends only on the kept messages and their order in the log. So all gateways make the same choice, also
 //! after a restore (R5).
 

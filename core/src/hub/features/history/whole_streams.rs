@@ -30,6 +30,8 @@ pub struct Found {
     pub key: Option<PartKey>,
     /// The key of the part before this message, if it continues a stream.
     pub previous: Option<PartKey>,
+    /// True if a listing may begin between this message and the next of its record.
+    pub is_separate: bool,
 }
 
 impl Found {
@@ -83,6 +85,7 @@ impl Found {
             is_expired: expires_at.is_some_and(|time| time <= now),
             key: None,
             previous: None,
+            is_separate: false,
         }
     }
 
@@ -360,6 +363,7 @@ mod tests {
                     is_expired,
                     key: Some(number),
                     previous: (number > 1).then(|| number - 1),
+                    is_separate: false,
                 };
                 assert_eq!(filter.passes(&part), !is_expired, "part {number}");
                 filter.advance(&part);

@@ -480,6 +480,7 @@ fn handler_error(cause: EventError) -> AckError {
             ErrorName::BadRequest,
             "No event handler is configured for this event.",
         ),
+        EventError::InvalidMetadata => return cause.to_ack_error(),
         EventError::Busy => (
             ErrorName::InternalServerError,
             "The event handler is busy. The invocation may be repeated with the same id.",

@@ -155,7 +155,9 @@ fn list_members(ctx: &LiveContext) -> MemberLists {
         }
         for key in members.keys() {
             let session = &ctx.sessions[*key];
-            lists.insert(group, &session.identity, &session.member_state(group));
+            if !session.identity.is_hidden {
+                lists.insert(group, &session.identity, &session.member_state(group));
+            }
         }
     }
     lists

@@ -284,7 +284,7 @@ impl Presence {
     ///   get the list of the watched group's members, or be told that the watched group is suspended. If it
     ///   leaves before that, the notification is removed.
     ///
-    /// Returns true if it has made any.
+    /// A hidden session causes only the last kind. Returns true if it has made any.
     fn notify(
         &mut self,
         ctx: &ApplyContext,
@@ -297,12 +297,13 @@ impl Presence {
         let rules = ctx.rules();
         let is_join = kind == PresenceKind::Joined;
         let is_leave = kind == PresenceKind::Left;
-        if (is_join || is_leave) && rules.has_presence_event(group.as_str(), is_join) {
+        let is_shown = !subject.identity.is_hidden;
+        if is_shown && (is_join || is_leave) && rules.has_presence_event(group.as_str(), is_join) {
             self.handler_queue
                 .push(notification(ctx, subject.clone(), group, kind), None);
             self.is_used = true;
         }
-        if rules.presence_rule(group.as_str()).is_some() {
+        if is_shown && rules.presence_rule(group.as_str()).is_some() {
             let is_suspended = ctx.hub_state().presence.contains(group);
             let identity = &subject.identity;
             if is_join {

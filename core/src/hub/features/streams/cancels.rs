@@ -1,4 +1,4 @@
-//! The cancels that wait for their streams to open. This is hub-wide state.
+//! The cancels that wait for their streams to open. This is hub-wide state. Such a stream is closing from its start.
 //!
 //! A cancel that comes too late must not hit a later stream with the same id. So the hub also marks the streams that
 //! have recently finished, which means that they were completed or cancelled. One that has failed is not marked,

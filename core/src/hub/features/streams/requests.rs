@@ -363,7 +363,8 @@ fn require_permission(permissions: &Permissions, group: &GroupName) -> Result<()
     Err(StreamError::new(ErrorName::Forbidden, message))
 }
 
-const UNSUPPORTED: &str = "A stream is started by a sendToGroup request without data.";
+const UNSUPPORTED: &str =
+    "A stream is started by a sendToGroup request without data, and without 'latest'.";
 const INVALID_LEASE: &str = "A lease needs the 'subscription' and the 'delivery' of a job.";
 const CONFLICT: &str = "Another stream was started with the same id.";
 

@@ -43,6 +43,8 @@ pub struct BacklogFull {
     pub created: Offset,
     /// The limit that is reached.
     pub limit: BacklogLimit,
+    /// True if the publish has several separate messages, of which the first few may fit.
+    pub is_separable: bool,
 }
 
 /// One of the limits on a subscription's backlog.
@@ -309,6 +311,8 @@ impl<'a> Admission<'a, '_> {
     /// * A transaction is exempt from the limits of each subscription in which it completes a delivery.
     ///   Otherwise a worker that queues follow-up work could never finish. Its pages must still fit, but
     ///   may use a part of the reserve.
+    ///
+    /// A record's messages all pass if the first does, unless they are separate. Then each counts for the next.
     pub fn admit(
         &mut self,
         body: &Body,
@@ -337,18 +341,25 @@ impl<'a> Admission<'a, '_> {
         let earlier_count = self.backpressure.admitted.len();
         let mut last_admitted = None;
         let mut additions = BTreeMap::new();
+        let mut separate_totals: BTreeMap<Offset, Total> = BTreeMap::new();
         for (part, group) in source.queued_parts() {
             if known.contains(part) {
                 continue;
             }
             for subscription in self.subscriptions.matching(group) {
                 let in_flight = self.backpressure.in_flight_to(subscription);
-                if let Some(limit) = self.reached_limit(subscription, in_flight, has_ack_id)
+                let bytes = queued_bytes(source, part).into();
+                let mut ahead = in_flight;
+                if source.is_separable() {
+                    let total = separate_totals.entry(subscription.created()).or_default();
+                    ahead += *total;
+                    *total += Total { count: 1, bytes };
+                }
+                if let Some(limit) = self.reached_limit(subscription, ahead, has_ack_id)
                     && !completes(body, subscription)
                 {
                     return Err(LimitReached::new(subscription, limit, group));
                 }
-                let bytes = queued_bytes(source, part).into();
                 if subscription.settings().ordered {
                     let addition = additions.entry(subscription.created()).or_insert_with(|| {
                         Addition::new(subscription, in_flight, self.gateway_count)
@@ -365,7 +376,7 @@ impl<'a> Admission<'a, '_> {
         for addition in additions.values() {
             let subscription = addition.subscription;
             let crowding = &mut self.backpressure.crowding;
-            if let Some(group) = crowding.refused_group(addition, has_ack_id)
+            if let Some(group) = crowding.refused_group(addition, has_ack_id, source.is_separable())
                 && !completes(body, subscription)
             {
                 return Err(LimitReached::new(subscription, BacklogLimit::Group, group));

@@ -4,8 +4,8 @@
 //! may take half of the room that is left, and once half of the limit is used, a group with unfinished messages may hold
 //! a twentieth of that room.** With a `backlog_max` of 1,000, one group gets 500 messages, the next 24, and the tenth 17.
 //!
-//! An empty subscription takes any publish, so that a large one is not refused for ever. And the rule leaves a group
-//! without held messages alone while the cursor stands still, because nothing tells which groups fill the backlog then.
+//! An empty subscription takes any publish that can't be split, so that a large one is not refused for ever. And the rule
+//! leaves a group without held messages alone while the cursor stands still, because nothing tells which groups fill the backlog then.
 //!
 //! A flood can be faster than the cursor. So while the cursor moves, a gateway also counts the arrivals of each group:
 //! the messages that it has admitted to a crowded subscription, and that the cursor has not passed. A subscription is
@@ -148,6 +148,7 @@ impl Crowding {
         &mut self,
         addition: &Addition<'_, 'b>,
         has_ack_id: bool,
+        is_separable: bool,
     ) -> Option<&'b GroupName> {
         let subscription = addition.subscription;
         let id = subscription.created();
@@ -167,7 +168,7 @@ impl Crowding {
         let all = [&bytes, &parked, &unfinished];
         let limits: &[&Limit] = if has_ack_id { &all } else { &[&bytes, &parked] };
         let mut refused = None;
-        if !is_empty {
+        if !is_empty || is_separable {
             refused = crowd.refused_group(addition, limits, is_moving);
         }
         if all.into_iter().any(Limit::is_crowded) {

@@ -515,6 +515,9 @@ impl Leader {
 
     /// Starts to copy all extents in the log into pages, if `read` needed only a small part of the records that it
     /// scanned, and more than `PASSES_MAX` subscriptions that are not paused have yet to read the log.
+    ///
+    /// After an outage, each of those would otherwise read the whole log to find its own few messages. They wait for
+    /// the pages instead. If the copy fails or lacks space, they read the log after all.
     fn copy_if_cheaper(&mut self, ctx: &LiveContext, read: &BacklogRead) {
         if read.scanned_bytes <= EXTENT_BYTES.max(read.collected_bytes * PASSES_MAX as u64) {
             return;

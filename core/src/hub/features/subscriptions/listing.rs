@@ -10,7 +10,7 @@ use crate::hub::features::HubState;
 use crate::hub::input::Action;
 use crate::log::{
     Body, ExtentId, Item, Lease, LogEpoch, Loss, MessageKey, MessageRef, MessageState, Offset,
-    OpenMessage, QueuedMessage, Replayed, SubscriptionError, SubscriptionRecord,
+    OpenMessage, PurgeTarget, QueuedMessage, Replayed, SubscriptionError, SubscriptionRecord,
 };
 use crate::wire::SubscriptionName;
 
@@ -357,6 +357,14 @@ impl Listing {
 }
 
 impl MessageList {
+    /// Returns the action that drops those of these dead letters that have one of `keys`, or `None` if there is none.
+    pub fn to_purge(&self, name: &SubscriptionName, keys: &BTreeSet<MessageKey>) -> Option<Action> {
+        let messages = self.messages.iter().map(|listed| &listed.message);
+        let chosen = messages.filter(|message| keys.contains(&message.key));
+        let places: Vec<MessageRef> = chosen.map(|message| message.origin).collect();
+        (!places.is_empty()).then(|| Action::purge(name.clone(), PurgeTarget::DeadLetters(places)))
+    }
+
     /// Returns the action that replays these dead letters, or those of them that have one of `keys`. Returns
     /// `None` if there is none. The action fails with `CommandError::Outdated` unless all are still dead.
     pub fn to_replay(&self, keys: Option<&BTreeSet<MessageKey>>) -> Option<Action> {

@@ -35,6 +35,7 @@ mod backlog;
 pub mod backpressure;
 mod buffer;
 pub mod crowding;
+pub mod extensions;
 mod forecast;
 mod held;
 mod held_pages;

@@ -747,6 +747,11 @@ impl Subscription {
                 let dead = std::mem::take(&mut self.dead);
                 self.free_all(dead.by_place())
             }
+            PurgeTarget::DeadLetters(places) => {
+                let take = |place: &MessageRef| Some((*place, self.dead.remove(*place)?));
+                let dead = places.iter().filter_map(take).collect();
+                self.free_all(&dead)
+            }
             PurgeTarget::Lost(losses) => self.give_up(losses),
             PurgeTarget::Group(group) => {
                 self.purged_groups.add(group, offset);

@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_that_names_one_group_takes_80_bytes() {
+    fn a_token_that_names_one_group_takes_88_bytes() {
         let stored = TokenCheckpoint {
             groups: Box::new([GroupName::new("g").unwrap()]),
             ..TokenCheckpoint::default()
@@ -322,6 +322,6 @@ mod tests {
         let token = TokenState::from_stored(None, stored.clone());
         assert_eq!(token.to_checkpoint(), stored);
         assert!(token.details.is_none());
-        assert!(size_of::<TokenState>() <= 80, "{}", size_of::<TokenState>());
+        assert!(size_of::<TokenState>() <= 88, "{}", size_of::<TokenState>());
     }
 }

@@ -477,3 +477,17 @@ fn restored_messages_cause_no_eviction_for_one_retention_period() {
     );
     assert_eq!(world.read_frames(&bob).last().unwrap(), "close 1008");
 }
+
+#[test]
+fn an_ack_floor_is_not_flushed_until_its_record_is_applied() {
+    let mut world = World::new();
+    let alice = world.open_in("alice", &["g"]);
+    world.round_trip(&alice, publish(1, "g", "hello"));
+    world.send(&alice, [Upstream::SequenceAck { sequence_id: 1 }]);
+    world.handle(Input::Wakeup);
+    assert!(!world.hub.are_ack_floors_flushed());
+    world.wait_ms(ACK_FLOOR_DELAY_MS);
+    assert!(!world.hub.are_ack_floors_flushed());
+    world.commit_all();
+    assert!(world.hub.are_ack_floors_flushed());
+}

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::hub::LossSearch;
 use crate::hub::{HISTORY_MESSAGE_BYTES, HistorySize, Input, PageError, PageReader, PageStart};
 use crate::log::{self, Body, HistoryRecord, MessageRecord, PresenceRule, Time};
 use crate::session::Principal;
@@ -523,6 +525,7 @@ fn a_kept_payload_does_not_share_a_larger_buffer() {
         ttl_seconds: 0,
         payload,
         metadata,
+        is_latest: false,
     };
     world.command(Action::send(sent));
     let (_, records) = world.store();
@@ -551,4 +554,47 @@ fn matching_a_long_name_against_many_rules_ends_a_batch() {
     world.hub.set_fold_steps_max(4_000);
     world.hub.handle(world.now, records);
     assert_eq!(world.hub.applied_offset(), Some(Offset(2)));
+}
+
+#[test]
+fn a_cut_drops_the_oldest_once_and_a_rewind_reports_it() {
+    let mut world = hub(keep(10));
+    world.say("g", "a b c d");
+    let cut = Body::History(HistoryRecord::HistoryCut(2 * 301));
+    world.execute(Action::Append(cut)).unwrap();
+    assert_eq!(world.kept("g"), "c d");
+    assert_eq!(world.rewind_outcome("g", 3), "2 incomplete");
+    world.say("g", "e");
+    world.restart();
+    assert_eq!(world.kept("g"), "c d e");
+}
+
+#[test]
+fn a_flood_of_short_lived_groups_stays_within_the_pool() {
+    let mut world = World::with_config(settings(), 4_000).with_history(keep(10));
+    for number in 0..100 {
+        world.say(&format!("g{number}"), "a");
+    }
+    let used = world.budget.history().used();
+    assert!(used <= 2_000 + HISTORY_MESSAGE_BYTES * 2, "{used}");
+    assert_eq!(world.kept("g99"), "a");
+}
+
+#[test]
+fn the_search_for_a_loss_reaches_the_last_group() {
+    let mut world = hub(keep(10));
+    for number in 0..20 {
+        world.say(&format!("g{number:02}"), "a");
+    }
+    world.say("g19", "b");
+    for (messages_max, expected) in [(2, false), (1, true)] {
+        let mut search = ControlFlow::Continue(LossSearch::new(keep(messages_max)));
+        let mut batches = 0;
+        while let ControlFlow::Continue(rest) = search {
+            search = world.hub.search_history_loss(rest);
+            batches += 1;
+        }
+        assert_eq!(search.break_value(), Some(expected));
+        assert!(batches > 1);
+    }
 }

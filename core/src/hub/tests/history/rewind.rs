@@ -493,6 +493,7 @@ fn expired_and_filtered_messages_are_not_rewound() {
             ttl_seconds,
             payload: text_payload("x"),
             metadata: Metadata::default(),
+            is_latest: false,
         })
     };
     world.execute(sent(to_group("g"), 1)).unwrap();
@@ -671,6 +672,7 @@ fn the_application_gets_positions_also_for_duplicates() {
         ttl_seconds: 0,
         payload,
         metadata,
+        is_latest: false,
     });
     let alice = world.open("alice");
     let add = add("alice", "g", Some(Rewind::Last(5)));

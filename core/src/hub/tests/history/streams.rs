@@ -253,6 +253,35 @@ fn a_stream_that_outgrows_the_byte_limit_is_dropped_whole_and_missed() {
 }
 
 #[test]
+fn pruning_streams_takes_no_walk_over_the_buffer_for_each() {
+    const STREAMS: usize = 100;
+    const LONG_PARTS: u64 = 5_000;
+    for are_ended in [false, true] {
+        let mut world = hub(keep(STREAMS as u32 + 1));
+        let names = || (0..STREAMS).map(|number| format!("t{number}"));
+        for name in names() {
+            world.append(&named(&name, parts(1, "a"))).unwrap();
+        }
+        for from in (1..=LONG_PARTS).step_by(100) {
+            world.stream(from, &"x ".repeat(100));
+        }
+        for name in names().filter(|_| are_ended) {
+            world.append(&named(&name, last_parts(2, "b"))).unwrap();
+        }
+
+        let mut steps = 0;
+        for _ in 0..STREAMS {
+            world.command(send_action(to_group("g"), "y"));
+            steps += world.steps_of_next_append();
+            world.commit_all();
+        }
+        assert!(steps < 10 * LONG_PARTS as usize, "{steps}");
+        let expected = "x ".repeat(LONG_PARTS as usize) + &"y ".repeat(STREAMS);
+        assert!(world.kept("g") == expected.trim_end());
+    }
+}
+
+#[test]
 fn the_end_of_an_evicted_stream_does_not_make_a_count_complete() {
     let mut world = hub(Rules {
         history_bytes_max: 3 * 301,

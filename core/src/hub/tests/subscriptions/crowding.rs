@@ -3,6 +3,7 @@
 use super::order::{ordered, with_held_max};
 use super::*;
 use crate::hub::{BacklogLimit, GROUP_WAIT_MS};
+use crate::log::Transaction;
 use crate::wire::Upstream;
 
 const HELD_MAX: usize = 2_000;
@@ -196,6 +197,20 @@ fn a_transaction_above_the_limit_is_taken_once_the_subscription_is_empty() {
     assert_eq!(world.flood("a", 0), 0);
     world.execute(world.complete_leases()).unwrap();
     world.publish_run("a", 20);
+}
+
+#[test]
+fn separate_messages_take_only_half_of_an_empty_subscription() {
+    let mut world = with_free_worker_and(with_count_max(10));
+    let separate = |count| {
+        Action::from(Transaction {
+            items: vec![item("a", "x"); count],
+            is_separate: true,
+            ..Transaction::default()
+        })
+    };
+    assert!(is_refused(world.execute(separate(6))));
+    assert!(!is_refused(world.execute(separate(5))));
 }
 
 #[test]

@@ -79,10 +79,10 @@ fn a_suspended_session_waits_its_usual_time() {
     world.lose_socket(&ann);
     world.wait_ms(RETENTION_MS - 1);
     assert_eq!(world.renewal_error(&ann, token(1, &[])), Some(REVOKED));
-    assert!(!world.has_ended(EndReason::Expired));
+    assert!(world.ended.is_empty());
     world.wait_ms(1);
     world.commit_all();
-    assert!(world.has_ended(EndReason::Expired));
+    assert!(world.has_ended(EndReason::TokenRevoked));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The checkpoint parts in `protocol/tests/fixtures`. Neighbouring fields have different values, so
+//! The checkpoint parts in `core/tests/fixtures`. Neighbouring fields have different values, so
 //! that a swap shows.
 
 use std::num::{NonZeroU16, NonZeroU64};
@@ -62,6 +62,8 @@ fn the_encoding_of_chunks_is_stable() {
         ("flagged", chunk_with_flag()),
         ("removals", chunk_with_removals()),
         ("removal-notice", chunk_with_removal_notice()),
+        ("latest", chunk_with_latest()),
+        ("hidden", chunk_with_hidden_session()),
     ];
     check(
         "chunks.txt",
@@ -86,6 +88,19 @@ fn chunk_with_removal_notice() -> ChunkCheckpoint {
         offset: Offset(7),
         groups: vec![GroupName::new("a").unwrap()],
     }];
+    chunk
+}
+
+fn chunk_with_latest() -> ChunkCheckpoint {
+    let mut chunk = chunk();
+    let publisher = crate::log::LatestPublisher::of_session(&ConnectionId::new("c1"));
+    chunk.sessions[0].latest = vec![StoredLatest { id: 1, publisher }];
+    chunk
+}
+
+fn chunk_with_hidden_session() -> ChunkCheckpoint {
+    let mut chunk = chunk();
+    chunk.sessions[0].identity.is_hidden = true;
     chunk
 }
 
@@ -503,6 +518,7 @@ fn session() -> SessionCheckpoint {
         rewind,
     };
     SessionCheckpoint {
+        latest: Vec::new(),
         identity: identity("c1"),
         join_leave: AccessListCheckpoint {
             allows_all: true,
@@ -541,6 +557,7 @@ fn session() -> SessionCheckpoint {
                 subject: Some(UserHash::of(&UserId::new("ada"))),
                 issued_at: Some(IssueTime(12)),
                 expires_at: Some(Time(5_000)),
+                stated_expiry: None,
             },
             groups: [group("named")].into(),
             is_revoked: true,
@@ -644,6 +661,7 @@ fn message() -> Message {
         metadata: Metadata::new([("k", "v")]).unwrap(),
         revision: Some(7),
         part: 2,
+        is_separate: false,
         detail: None,
     }
 }
@@ -655,6 +673,7 @@ fn identity(connection_id: &str) -> SessionIdentity {
         subprotocol: Subprotocol::JsonReliable,
         custom_subprotocol: Some("p".to_owned()),
         address: Some(AddressTag::new(7)),
+        is_hidden: false,
     }
 }
 

@@ -176,6 +176,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                 });
                 let (deliveries, retention_seconds, payload_bytes) = numbers;
                 SessionCheckpoint {
+                    latest: Vec::new(),
                     has_revision: Vec::new(),
                     receipts: ReceiptsCheckpoint::default(),
                     identity: SessionIdentity {
@@ -184,6 +185,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                         subprotocol,
                         custom_subprotocol,
                         address: None,
+                        is_hidden: false,
                     },
                     join_leave,
                     subscription_roles: Vec::new(),
@@ -225,7 +227,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
 /// Uses few boots, so that sessions share them.
 fn ownership() -> impl Strategy<Value = Ownership> {
     // `None` stands for a boot that is gone.
-    let boot = || (0u128..3).prop_map(|boot| Some(BootId(boot << 100)).filter(|_| boot > 0));
+    let boot = || (0u128..3).prop_map(|boot| (boot > 0).then_some(BootId(boot << 100)));
     (boot(), boot(), any::<u64>(), any::<u64>()).prop_map(
         |(holder, owner, attach_offset, since)| Ownership {
             holder,
@@ -257,6 +259,7 @@ fn disconnected_event() -> impl Strategy<Value = Disconnected> {
                     subprotocol: session.identity.subprotocol,
                     custom_subprotocol: session.identity.custom_subprotocol,
                     address: None,
+                    is_hidden: false,
                 },
                 state: session.state,
             },

@@ -1,4 +1,4 @@
-//! The records in `protocol/tests/fixtures/records.txt`.
+//! The records in `core/tests/fixtures/records.txt`.
 
 mod extensions;
 
@@ -21,6 +21,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
                 Body::History(HistoryRecord::LogStart(Offset(300))),
             ),
         )],
+        latest_records(),
         other_records(),
         node_records(),
         presence_records(),
@@ -40,6 +41,7 @@ fn session_token() -> SessionToken {
         subject: Some(UserHash::of(&UserId::new("ada"))),
         issued_at: Some(IssueTime(1_764_284_400_123_456)),
         expires_at: Some(Time(5_000)),
+        stated_expiry: None,
     }
 }
 
@@ -120,6 +122,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
             address: None,
+            is_hidden: false,
         },
         roles: [
             "webpubsub.sendToGroup".to_owned(),
@@ -154,6 +157,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             subprotocol: Subprotocol::Raw,
             custom_subprotocol: None,
             address: None,
+            is_hidden: false,
         },
         roles: Box::default(),
         groups: vec![],
@@ -177,6 +181,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         },
         metadata,
         client: Some(ClientKey::of(None, "client")),
+        is_latest: false,
     };
     let published_bare = Published {
         publisher: None,
@@ -190,6 +195,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         },
         metadata: Metadata::default(),
         client: None,
+        is_latest: false,
     };
     let several_groups = vec![group_name("a"), group_name("b"), group_name("c.d")];
     vec![
@@ -350,6 +356,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::from_static(b"{\"n\": 1.0}"),
         },
         metadata,
+        is_latest: false,
     };
     let mut sent = plain_record(Body::Message(MessageRecord::Sent(sent)));
     sent.key.request = Some(IdempotencyKey {
@@ -369,6 +376,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::new(),
         },
         metadata: Metadata::default(),
+        is_latest: false,
     };
     let user = || Selection::unfiltered(Audience::User(UserId::new("ada")));
     let connection = || Selection::unfiltered(Audience::Connection(ConnectionId::new("c-1")));
@@ -425,6 +433,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
             subprotocol: Subprotocol::Raw,
             custom_subprotocol: Some("chat.v1".to_owned()),
             address: Some(AddressTag::new(7)),
+            is_hidden: false,
         },
         roles: Box::default(),
         groups: vec![],
@@ -613,6 +622,10 @@ fn node_records() -> Vec<(&'static str, Record)> {
     vec![
         ("upgraded", plain_record(Body::Cluster(upgraded))),
         (
+            "history-cut",
+            plain_record(Body::History(HistoryRecord::HistoryCut(70_000))),
+        ),
+        (
             "heartbeat",
             plain_record(Body::Cluster(ClusterRecord::Heartbeat(Box::new(heartbeat)))),
         ),
@@ -679,4 +692,33 @@ pub(super) fn fixture_record(
         token: None,
         overtaken: Box::default(),
     }
+}
+
+fn latest_records() -> Vec<(&'static str, Record)> {
+    let published = Published {
+        publisher: Some(ConnectionId::new("c1")),
+        user_id: None,
+        groups: vec![GroupName::new("lobby").unwrap()],
+        no_echo: false,
+        ttl_seconds: 0,
+        payload: Payload::empty_text(),
+        metadata: Metadata::default(),
+        client: None,
+        is_latest: true,
+    };
+    let sent = Sent {
+        selection: Selection::unfiltered(Audience::Group(GroupName::new("lobby").unwrap())),
+        ttl_seconds: 0,
+        payload: Payload::empty_text(),
+        metadata: Metadata::default(),
+        is_latest: true,
+    };
+    let record = |message| fixture_record(2, 1, None, None, Body::Message(message));
+    vec![
+        (
+            "published-latest",
+            record(MessageRecord::Published(published)),
+        ),
+        ("sent-latest", record(MessageRecord::Sent(sent))),
+    ]
 }

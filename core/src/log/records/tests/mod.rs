@@ -162,6 +162,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "changes of subscriptions",
         "closes by the application",
         "deletions of history",
+        "cuts of history",
         "presence notifications",
         "log starts",
         "producer epochs",
@@ -421,6 +422,7 @@ fn size_estimates_include_names_and_metadata() {
         },
         metadata: Metadata::new(keys.iter().map(|key| (key, ""))).unwrap(),
         client: None,
+        is_latest: false,
     };
     let joined = Body::Session(SessionRecord::Joined {
         connection_id: ConnectionId::new(&long),

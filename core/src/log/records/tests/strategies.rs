@@ -1,5 +1,7 @@
 //! Generates arbitrary records.
 
+use std::num::NonZeroU32;
+
 use proptest::collection::vec;
 use proptest::option;
 use proptest::sample::select;
@@ -9,7 +11,12 @@ use super::*;
 pub(super) fn record() -> impl Strategy<Value = Record> {
     let producer =
         any::<(u64, u64)>().prop_map(|(name_hash, serial)| ProducerEpoch { name_hash, serial });
-    let body = prop_oneof![3 => body(), 1 => extension_body(), 1 => subscriptions::body()];
+    // Unboxed, these strategies overflow a test thread's stack.
+    let body = prop_oneof![
+        3 => body().boxed(),
+        1 => extension_body().boxed(),
+        1 => subscriptions::body().boxed(),
+    ];
     (
         key(),
         any::<u64>(),
@@ -59,6 +66,7 @@ fn extension_body() -> impl Strategy<Value = Body> {
                     ttl_seconds,
                     payload,
                     metadata,
+                    is_latest: false,
                 },
                 no_echo,
             }
@@ -330,6 +338,7 @@ fn body() -> impl Strategy<Value = Body> {
                 ttl_seconds,
                 payload,
                 metadata,
+                is_latest: false,
             }))
         }),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Command(
@@ -409,6 +418,7 @@ fn token() -> impl Strategy<Value = SessionToken> {
             subject: subject.map(|id| UserHash::of(&UserId::new(&id))),
             issued_at: issued_at.map(IssueTime),
             expires_at: expires_at.map(Time),
+            stated_expiry: NonZeroU32::new(id as u32),
         },
     )
 }
@@ -446,6 +456,7 @@ fn opened() -> impl Strategy<Value = Opened> {
                 subprotocol,
                 custom_subprotocol,
                 address: None,
+                is_hidden: false,
             },
             roles: roles.into(),
             groups,
@@ -494,6 +505,7 @@ pub(super) fn published() -> impl Strategy<Value = Published> {
                     },
                     metadata,
                     client: None,
+                    is_latest: false,
                 }
             },
         )

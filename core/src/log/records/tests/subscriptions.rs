@@ -433,6 +433,7 @@ fn any_backlog_record() -> impl Strategy<Value = SubscriptionRecord> {
         }),
         select(MessageState::ALL.to_vec()).prop_map(|state| purged(PurgeTarget::State(state))),
         any_message().prop_map(|message| purged(PurgeTarget::Group(message.group))),
+        any_message().prop_map(|message| purged(PurgeTarget::DeadLetters(vec![message.origin]))),
         vec(any_loss(), 0..2).prop_map(|losses| purged(PurgeTarget::Lost(losses))),
     ]
 }

@@ -1,5 +1,6 @@
 mod deflation;
 mod model;
+mod observers;
 
 use bytes::BytesMut;
 

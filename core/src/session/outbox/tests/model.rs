@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::log::{MessageRef, Time};
+use crate::log::{LatestPublisher, MessageRef, Time};
 use crate::session::outbox::*;
 use crate::session::testing::text_message;
 use crate::wire::{ConnectionId, Downstream};
@@ -37,6 +37,8 @@ enum Step {
     Deliver(usize, usize, Option<u64>),
     /// Delivers messages of these sizes as one burst.
     DeliverBurst(Vec<usize>),
+    /// Delivers `latest` messages of these publishers: their size in bytes, and an optional time-to-live in milliseconds.
+    DeliverLatest(Vec<u64>, usize, Option<u64>),
     Reply,
     Ping,
     SequenceAck(AckTarget),
@@ -71,6 +73,10 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (50usize..200).prop_map(|messages| Step::Deliver(messages, 1, None)),
         4 => vec(0usize..300, 1..6).prop_map(Step::DeliverBurst),
         1 => vec(0usize..9, 50..=BURST_MESSAGES_MAX).prop_map(Step::DeliverBurst),
+        6 => (vec(0u64..3, 1..4), 0usize..300, option::weighted(0.3, 0u64..50))
+            .prop_map(|(publishers, bytes, ttl_ms)| Step::DeliverLatest(publishers, bytes, ttl_ms)),
+        // These are enough for a sweep, and for a jump of the ids within a hole.
+        1 => vec(0u64..3, 10..150).prop_map(|publishers| Step::DeliverLatest(publishers, 1, None)),
         3 => Just(Step::Reply),
         2 => Just(Step::Ping),
         3 => acked.prop_map(Step::SequenceAck),
@@ -97,6 +103,9 @@ struct Delivery {
     payload: String,
     expires_at: Option<Time>,
     is_retained: bool,
+    /// The publisher of a `latest` message.
+    publisher: Option<u64>,
+    is_replaced: bool,
 }
 
 struct World {
@@ -167,9 +176,14 @@ impl World {
                 let burst = super::burst_of(payloads.iter().map(String::as_str));
                 let woken = self.outbox.deliver_burst(&burst);
                 for payload in payloads {
-                    self.record_delivery(payload, None);
+                    self.record_delivery(payload, None, None);
                 }
                 self.check_wake(woken);
+            }
+            Step::DeliverLatest(publishers, bytes, ttl_ms) => {
+                for publisher in publishers {
+                    self.deliver_latest(publisher, bytes, ttl_ms);
+                }
             }
             Step::Reply => {
                 self.acks += 1;
@@ -215,7 +229,15 @@ impl World {
         assert_eq!(self.outbox.content_bytes(), content_bytes);
         assert!(self.outbox.message_count() >= retained.clone().count());
         let ids = self.outbox.unacknowledged().map(|(id, _)| id);
-        assert!(ids.eq(retained.map(|delivery| delivery.id)));
+        assert!(ids.eq(retained.clone().map(|delivery| delivery.id)));
+        let values = retained.filter_map(|delivery| Some((delivery.id, delivery.publisher?)));
+        let stored = self.outbox.latest_messages();
+        assert!(values.eq(stored.iter().map(|it| (it.id, it.publisher.0))));
+        let counts = self.outbox.counts();
+        assert_eq!(
+            counts.delivered,
+            counts.acknowledged + counts.expired + counts.waiting
+        );
     }
 
     /// Checks that the client finally receives every deliverable message, and that nothing else is retained.
@@ -245,18 +267,36 @@ impl World {
     fn deliver(&mut self, bytes: usize, ttl_ms: Option<u64>) {
         let payload = "x".repeat(bytes);
         let expires_at = ttl_ms.map(|ms| self.now.plus_ms(ms));
-        let budget = Arc::new(MemoryBudget::new(usize::MAX));
-        let woken = self.outbox.deliver(&SharedMessage::new(
-            MessageRef::default(),
-            text_message(&payload),
-            expires_at,
-            &budget,
-        ));
-        self.record_delivery(payload, expires_at);
+        let woken = self.outbox.deliver(&shared(&payload, expires_at));
+        self.record_delivery(payload, expires_at, None);
         self.check_wake(woken);
     }
 
-    fn record_delivery(&mut self, payload: String, expires_at: Option<Time>) {
+    fn deliver_latest(&mut self, publisher: u64, bytes: usize, ttl_ms: Option<u64>) {
+        let payload = "v".repeat(bytes);
+        let expires_at = ttl_ms.map(|ms| self.now.plus_ms(ms));
+        let message = shared(&payload, expires_at);
+        let (woken, is_skipped) = self
+            .outbox
+            .deliver_latest(&message, LatestPublisher(publisher));
+        let is_earlier = |it: &Delivery| it.is_retained && it.publisher == Some(publisher);
+        let earlier = self.deliveries.iter().position(is_earlier);
+        let is_unsent = |index| !self.is_attached || self.queue.contains(&Item::Delivery(index));
+        assert_eq!(is_skipped, earlier.is_some_and(is_unsent));
+        if let Some(index) = earlier {
+            self.deliveries[index].is_retained = false;
+            self.deliveries[index].is_replaced = true;
+        }
+        self.record_delivery(payload, expires_at, Some(publisher));
+        self.check_wake(woken);
+    }
+
+    fn record_delivery(
+        &mut self,
+        payload: String,
+        expires_at: Option<Time>,
+        publisher: Option<u64>,
+    ) {
         let last = self.deliveries.last().map_or(0, |delivery| delivery.id);
         let is_jump = self.sizes_since_jump.len() == 128
             || self.sizes_since_jump.iter().sum::<usize>() >= 4 * 1024 * 1024;
@@ -273,6 +313,8 @@ impl World {
             payload,
             expires_at,
             is_retained: true,
+            publisher,
+            is_replaced: false,
         });
     }
 
@@ -347,14 +389,10 @@ impl World {
         }
         self.is_waiting |= progress != TransmitStatus::Frames;
         if progress != TransmitStatus::Frames {
-            let retained = self
-                .deliveries
-                .iter()
-                .position(|delivery| delivery.is_retained);
-            assert_eq!(
-                self.outbox.message_count(),
-                retained.map_or(0, |first| self.deliveries.len() - first)
-            );
+            // An expired message counts until those before it have gone, but a replaced one does not.
+            let from_first = self.deliveries.iter().skip_while(|it| !it.is_retained);
+            let counted = from_first.filter(|it| !it.is_replaced);
+            assert_eq!(self.outbox.message_count(), counted.count());
         }
         self.last_transmission = Some((sent, items)).filter(|(_, items)| !items.is_empty());
     }
@@ -423,6 +461,12 @@ impl World {
             .take(sent.len())
             .take_while(|start| *start < written_bytes)
             .count();
+        if let Some(last) = started_items.checked_sub(1)
+            && let Item::Delivery(index) = items[last]
+            && written_bytes < sent[last].end
+        {
+            self.check_rest(&sent[last], index, sent[last].end - written_bytes);
+        }
         if is_requeued {
             self.outbox
                 .requeue(self.attach_id(), &sent[started_items..]);
@@ -439,6 +483,16 @@ impl World {
             items.len()
         };
         self.record_written(&items[..written]);
+    }
+
+    /// Checks the rest of a partly written message. If the outbox has dropped the message, the writer copies the rest.
+    fn check_rest(&self, sent: &SentItem, index: usize, remaining_bytes: usize) {
+        let frame = text_frame(&self.message(index));
+        let expected = &frame[frame.len() - remaining_bytes..];
+        let rest = self.outbox.rest_of_message(sent, remaining_bytes);
+        let rest = rest.map(|mut rest| rest.copy_to_bytes(rest.remaining()));
+        let is_retained = self.deliveries[index].is_retained;
+        assert_eq!(rest.as_deref(), is_retained.then_some(expected));
     }
 
     fn record_written(&mut self, items: &[Item]) {
@@ -501,6 +555,16 @@ impl World {
         assert_eq!(woken.is_some(), self.is_waiting && self.is_attached);
         self.is_waiting = false;
     }
+}
+
+fn shared(payload: &str, expires_at: Option<Time>) -> Arc<SharedMessage> {
+    let budget = Arc::new(MemoryBudget::new(usize::MAX));
+    SharedMessage::new(
+        MessageRef::default(),
+        text_message(payload),
+        expires_at,
+        &budget,
+    )
 }
 
 fn text_frame(text: &str) -> Vec<u8> {

@@ -41,8 +41,9 @@ pub(super) struct Progress {
     pub(super) filter: Option<Filter>,
     /// The seed of the keys in `search` and `filter`: the time of the listing's first page.
     pub(super) seed: u64,
-    /// The offset at which the search has ended, if older messages may be kept.
-    pub(super) older: Option<Offset>,
+    /// The place at which the search has ended, if older messages may be kept. Its part is 0, unless the search has
+    /// ended between two messages of a record.
+    pub(super) older: Option<MessageRef>,
     /// The last place that the listing may include. Its offset is `u64::MAX`, unless the listing begins with a search
     /// or passes a hole.
     pub(super) until: MessageRef,
@@ -59,15 +60,20 @@ impl Progress {
         };
         for message in messages {
             let offset = message.place.offset;
+            let is_in_last_record = offset == self.next.offset;
             if message.place > self.until {
                 search.pass(&message);
-            } else if !search.is_satisfied() || offset == self.next.offset {
+            } else if !search.is_satisfied() || (is_in_last_record && !message.is_separate) {
                 self.next = message.place;
                 if search.take(&message) {
                     self.until = MessageRef::before(offset);
                 }
             } else if !message.is_expired {
-                return self.end_search(true);
+                self.end_search(true);
+                if is_in_last_record {
+                    self.older = Some(self.next);
+                }
+                return;
             }
         }
         self.next = from;
@@ -76,7 +82,7 @@ impl Progress {
     /// Ends the search at `next`. `has_older` is true if earlier messages may be kept.
     pub(super) fn end_search(&mut self, has_older: bool) {
         self.search = None;
-        self.older = has_older.then_some(self.next.offset);
+        self.older = has_older.then_some(MessageRef::at(self.next.offset));
     }
 }
 
@@ -115,7 +121,10 @@ impl Cursor {
                 text => Some(Filter::parse(text)?),
             },
             seed: seed.parse().ok()?,
-            older: parse_optional(older)?.map(Offset),
+            older: match older {
+                "" => None,
+                text => Some(parse_place(text)?),
+            },
             until: MessageRef {
                 offset: Offset(until_offset.parse().ok()?),
                 part: until_part.parse().ok()?,
@@ -136,7 +145,7 @@ impl fmt::Display for Cursor {
         let since = optional_text(progress.since.map(|time| time.0));
         let search = optional_text(progress.search.as_ref());
         let filter = optional_text(progress.filter.as_ref());
-        let older = optional_text(progress.older.map(|offset| offset.0));
+        let older = optional_text(progress.older.map(place_text));
         let until = format!("{}:{}", progress.until.offset.0, progress.until.part);
         let buffered = optional_text(progress.buffered);
         write!(
@@ -145,6 +154,23 @@ impl fmt::Display for Cursor {
             self.position, progress.next.part, progress.seed, self.now.0
         )
     }
+}
+
+/// Returns `OFFSET`, or `OFFSET.PART` for a place within a record.
+fn place_text(place: MessageRef) -> String {
+    match place.part {
+        0 => place.offset.0.to_string(),
+        part => format!("{}.{part}", place.offset.0),
+    }
+}
+
+/// Parses the text of [`place_text`].
+fn parse_place(text: &str) -> Option<MessageRef> {
+    let (offset, part) = text.split_once('.').unwrap_or((text, "0"));
+    Some(MessageRef {
+        offset: Offset(offset.parse().ok()?),
+        part: part.parse().ok()?,
+    })
 }
 
 /// Parses a number, or the empty text that stands for none. Returns `None` for any other text.

@@ -54,8 +54,8 @@ pub enum PageStart {
     /// At the oldest kept message that was published at or after this time.
     Since(Time),
     /// `Last(n)` lists the group's newest `n` messages, oldest first. Messages that are published later are
-    /// not listed. A stream counts as one message, and older messages are added until no record and no stream
-    /// is split.
+    /// not listed. A stream counts as one message, and older messages are added until no stream is split, and no
+    /// record unless its messages are separate.
     Last(u32),
     /// Like `Last`, for the records before the position. If that lies within a stream, and no other message lies
     /// between it and the stream's first part, that stream is left out.
@@ -81,6 +81,8 @@ pub struct HistoryPage {
     /// In a listing of the last messages, the position for `PageStart::Before` that gives the next older ones.
     /// `None` if nothing older is kept, and on empty pages that come before the listing's first message.
     pub before: Option<Position>,
+    /// If not 0, the listing begins at this part of the record at `before`. Use `PageStart::BeforeMessage` then.
+    pub before_part: u32,
     /// The start of the next page, or `None` if this page is the last.
     pub next: Option<Cursor>,
     /// False if the page has passed damaged records, which may have had messages of the group.
@@ -433,7 +435,10 @@ impl PageReader {
                     continue;
                 };
                 let seed = self.progress.seed;
-                let found = Found::for_listing(message_ref, &message, expires_at, self.now, seed);
+                let found = Found {
+                    is_separate: source.is_separable(),
+                    ..Found::for_listing(message_ref, &message, expires_at, self.now, seed)
+                };
                 if self.progress.search.is_some() {
                     self.found.push(found);
                 } else if !self.offer(&found, &message, record.time, &origin) {
@@ -559,7 +564,10 @@ impl PageReader {
             ..
         } = self;
         let end = self.end.unwrap_or_default();
-        let before = progress.older.map(|offset| Position::new(epoch, offset));
+        let before = progress
+            .older
+            .map(|place| Position::new(epoch, place.offset));
+        let before_part = progress.older.map_or(0, |place| place.part);
         let has_more = progress.search.is_some() || progress.next < MessageRef::after(end);
         let next = has_more.then(|| Cursor {
             position: Position::new(epoch, progress.next.offset),
@@ -573,6 +581,7 @@ impl PageReader {
             first,
             end,
             before,
+            before_part,
             next,
             is_complete: !has_hole,
             scanned_bytes,
@@ -581,11 +590,9 @@ impl PageReader {
 }
 
 fn found_in_buffer(kept: &HistoryMessage, now: Time, seed: u64) -> Found {
-    Found::for_listing(
-        kept.message_ref,
-        &kept.message,
-        kept.expires_at(),
-        now,
-        seed,
-    )
+    let expires_at = kept.expires_at();
+    Found {
+        is_separate: kept.message.is_separate,
+        ..Found::for_listing(kept.message_ref, &kept.message, expires_at, now, seed)
+    }
 }

@@ -75,7 +75,8 @@ kinds! {
         Body::Producer(_),
     ],
     // The first six are only in a shared log, which is never folded past a hole. `Emptied` would leave these steps
-    // nothing to check, so it has tests of its own. The rest change only sessions, which a repair ends.
+    // nothing to check, so it has tests of its own. A lost `HistoryCut` only leaves more history. The rest
+    // change only sessions, which a repair ends.
     others: Body::Cluster(
         ClusterRecord::NodeStarted(_)
             | ClusterRecord::NodeGone(_)
@@ -85,6 +86,7 @@ kinds! {
             | ClusterRecord::Resigned { .. }
             | ClusterRecord::Upgraded { .. }
     ) | Body::Command(CommandRecord::Emptied { .. })
+        | Body::History(HistoryRecord::HistoryCut(_))
         | Body::Session(SessionRecord::Away { .. })
         | Body::Webhook(WebhookRecord::Invoked(_) | WebhookRecord::Notified { .. })
         | Body::Ack(AckRecord::Acked { .. } | AckRecord::RetrySuppressed { .. })
