@@ -281,11 +281,7 @@ mod tests {
             directory.push("x".repeat(50));
         }
         let store = Arc::new(EmbeddedStore::open(&directory, |_| Durability::Sync).unwrap());
-        let engine = Engine::new(
-            Arc::default(),
-            store.clone(),
-            oncewire_protocol::log::BootId(1),
-        );
+        let engine = Engine::new(Arc::default(), store.clone(), oncewire_core::log::BootId(1));
         let control = ControlSocket::listen(&directory, store, engine).unwrap();
         TestServer {
             directory,

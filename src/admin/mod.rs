@@ -17,9 +17,9 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use oncewire_protocol::cluster::LagState;
-use oncewire_protocol::hub::{ClientState, SubscriptionStatus};
-use oncewire_protocol::log::HealthStatus;
+use oncewire_core::cluster::LagState;
+use oncewire_core::hub::{ClientState, SubscriptionStatus};
+use oncewire_core::log::HealthStatus;
 use oncewire_protocol::wire::HubName;
 use serde::{Serialize, Serializer};
 use tokio::sync::watch;
@@ -332,7 +332,7 @@ mod tests {
     use axum::body::Body;
     use axum::http::{Method, Request};
     use http_body_util::BodyExt;
-    use oncewire_protocol::log::BootId;
+    use oncewire_core::log::BootId;
     use tower::ServiceExt;
 
     use super::*;

@@ -17,7 +17,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use hmac::digest::CtOutput;
-use oncewire_protocol::session::{Account, HubId};
+use oncewire_core::session::{Account, HubId};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 

@@ -5,8 +5,8 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
-use oncewire_protocol::hub::{ClientState, SessionSummary};
-use oncewire_protocol::log::{Audience, ClockOffset, Selection};
+use oncewire_core::hub::{ClientState, SessionDetails, SessionSummary};
+use oncewire_core::log::{Audience, ClockOffset, Selection, Time};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use super::access::Caller;
@@ -29,14 +29,28 @@ pub(super) async fn show(
     let name = parse_hub_name(&hub)?;
     let hub = find_hub(&engine, &name).await?;
     let details = hub.session_details(ConnectionId::new(&id)).await;
-    let (session, groups) = details
+    let SessionDetails {
+        summary,
+        groups,
+        permissions,
+        token,
+        is_revoked,
+    } = details
         .map_err(|_| RestError::unavailable())?
         .ok_or_else(no_such_connection)?;
-    let group_names = groups.iter().map(ToString::to_string).collect();
+    let stated_expiry = token
+        .stated_expiry
+        .map(|seconds| Time(0).plus_seconds(seconds.get().into()));
     Ok(Json(ConnectionDetails {
-        connection: connection_row(&name, &session, hub.clock_offset()),
-        user_id: session.user_id.as_ref().map(|id| id.as_str().to_owned()),
-        group_names,
+        connection: connection_row(&name, &summary, hub.clock_offset()),
+        user_id: summary.user_id.as_ref().map(|id| id.as_str().to_owned()),
+        group_names: groups.iter().map(ToString::to_string).collect(),
+        roles: permissions.roles,
+        granted_roles: permissions.granted,
+        revoked_roles: permissions.revoked,
+        token_expires_at: token.expires_at.or(stated_expiry).map(format_time),
+        ends_with_token: token.expires_at.is_some(),
+        is_token_revoked: is_revoked,
     }))
 }
 

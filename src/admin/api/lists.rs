@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
-use oncewire_protocol::hub::SessionSummary;
+use oncewire_core::hub::{SessionSummary, SubscriptionStatus};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName};
 use tokio::sync::Mutex;
 
@@ -109,8 +109,7 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
     )
 }
 
-/// Handles `GET /admin/api/subscriptions`. Rows are sorted by their backlog's size in whole percent of its
-/// byte limit, largest first, and then by name.
+/// Handles `GET /admin/api/subscriptions`. The fullest comes first, and equally full ones are sorted by name.
 pub(super) async fn subscriptions(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
@@ -121,8 +120,8 @@ pub(super) async fn subscriptions(
         for (hub, _, subscriptions) in lists.engine.subscriptions().await {
             for status in subscriptions {
                 if query.matches_hub(&hub) && query.matches_search(status.name.as_str()) {
-                    let percent = (backlog_fill_ratio(&status) * 100.0) as u64;
-                    top_rows.offer((Reverse(percent), status.name.clone()), &hub, status);
+                    let sort_key = (Reverse(fill_percent(&status)), status.name.clone());
+                    top_rows.offer(sort_key, &hub, status);
                 }
             }
         }
@@ -131,8 +130,17 @@ pub(super) async fn subscriptions(
     .await;
     Json(top_rows.into_list(is_complete, |hub, status| Subscription {
         hub: hub.to_string(),
+        fill_percent: fill_percent(&status),
         report: SubscriptionReport::new(status),
     }))
+}
+
+/// See [`Subscription::fill_percent`].
+fn fill_percent(status: &SubscriptionStatus) -> u64 {
+    let jobs = status.waiting + status.leased + status.delayed;
+    let jobs_max = status.settings.backlog_max.unwrap_or(u64::MAX);
+    let of_bytes = (backlog_fill_ratio(status) * 100.0) as u64;
+    of_bytes.max(jobs * 100 / jobs_max.max(1))
 }
 
 /// Handles `GET /admin/api/audits`. Runs the delivery audit of each running hub, and returns a row per hub.
@@ -203,8 +211,11 @@ pub(super) async fn refusals(
     let hubs = lists.engine.recent_refusals();
     let now = lists.engine.now();
     let mut top_rows = TopRows::new(query.limit);
+    // A hub may have several lists, and no two of its rows may have the same key.
+    let mut index = 0;
     for (hub, refusals) in hubs.iter().filter(|(hub, _)| query.matches_hub(hub)) {
-        for (index, refused) in refusals.entries().iter().enumerate() {
+        for refused in refusals.entries() {
+            index += 1;
             let names = [&refused.request.group, &refused.request.subscription];
             let mut names = names.into_iter().flatten();
             if query.matches_session(&refused.connection_id, refused.user.as_deref())
@@ -216,7 +227,7 @@ pub(super) async fn refusals(
     }
     Json(top_rows.into_list(true, |hub, refused| RefusalRow {
         hub: hub.to_string(),
-        connection_id: refused.connection_id.to_string(),
+        connection_id: Some(refused.connection_id.to_string()).filter(|id| !id.is_empty()),
         user: refused.user.clone(),
         request: refused.request.name,
         group: refused.request.group.clone(),

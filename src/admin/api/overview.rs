@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
-use oncewire_protocol::log::{HealthStatus, Time};
+use oncewire_core::log::{HealthStatus, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 

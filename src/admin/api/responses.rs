@@ -145,7 +145,7 @@ pub struct Connection {
     pub outbox_percent: f64,
 }
 
-/// A session with its groups.
+/// A session with its groups and its permissions.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ConnectionDetails {
@@ -156,6 +156,18 @@ pub struct ConnectionDetails {
     pub user_id: Option<String>,
     /// The names of the session's groups, sorted. A long list is truncated; `groups` has the full count.
     pub group_names: Vec<String>,
+    /// The roles that let the session join groups, publish, or work for subscriptions.
+    pub roles: Vec<String>,
+    /// The permissions that the application has granted since, each written as a role.
+    pub granted_roles: Vec<String>,
+    /// Likewise, those that it has revoked. They take precedence over `roles`.
+    pub revoked_roles: Vec<String>,
+    /// The RFC 3339 time at which the session's access token expires, or `None` if that is not known, or it has no token.
+    pub token_expires_at: Option<String>,
+    /// True if the session needs a new token from that time on. Otherwise it outlives its token.
+    pub ends_with_token: bool,
+    /// True if a revocation has suspended the session, so that it waits for a new token.
+    pub is_token_revoked: bool,
 }
 
 /// A group that has members.
@@ -175,6 +187,9 @@ pub struct Group {
 pub struct Subscription {
     /// The hub's name.
     pub hub: String,
+    /// The backlog in whole percent of `backlogMax` or `backlogBytesMax`, whichever gives the higher value.
+    #[serde(rename = "fillPercent")]
+    pub fill_percent: u64,
     /// The settings and counters, with the same JSON properties as in the REST API.
     #[serde(flatten)]
     pub report: SubscriptionReport,
@@ -215,11 +230,12 @@ pub struct EndedSession {
 pub struct RefusalRow {
     /// The hub's name.
     pub hub: String,
-    /// The connection id of the latest refusal.
-    pub connection_id: String,
-    /// The user id.
+    /// The connection id of the latest refusal, or `None` for the request `connect`.
+    pub connection_id: Option<String>,
+    /// The user id. A token with a bad signature names none.
     pub user: Option<String>,
-    /// The request's type, such as `sendToGroup`. All requests for a stream have the type `stream`.
+    /// The request's type, such as `sendToGroup`. All requests for a stream have the type `stream`. A refused connection
+    /// has the type `connect`, or `resume` if its session needs another token.
     pub request: &'static str,
     /// The group. The groups of a transaction are separated by commas.
     pub group: Option<String>,

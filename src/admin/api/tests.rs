@@ -8,8 +8,8 @@ use axum::extract::ConnectInfo;
 use axum::http::{Method, Request};
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
-use oncewire_protocol::hub::LIST_PAGE_MAX;
-use oncewire_protocol::log::{Audience, BootId, Selection, Sent, SessionIdentity};
+use oncewire_core::hub::LIST_PAGE_MAX;
+use oncewire_core::log::{Audience, BootId, Selection, Sent, SessionIdentity};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, HubName, Metadata, Payload, Subprotocol, UserId,
 };
@@ -54,6 +54,7 @@ impl Fixture {
                 subprotocol: Subprotocol::Json,
                 custom_subprotocol: None,
                 address: None,
+                is_hidden: false,
             };
             let groups = ["all", &format!("g{}", n / 2)]
                 .map(|name| GroupName::new(name).unwrap())
@@ -169,6 +170,7 @@ async fn an_audit_in_several_batches_counts_each_session_once() {
         ttl_seconds: 0,
         payload,
         metadata,
+        is_latest: false,
     };
     fixture.hub.execute(Action::send(sent), None).await.unwrap();
     let row = json!({"hub": "chat", "published": 1, "suppressed": 0, "owed": 9000, "delivered": 9000,

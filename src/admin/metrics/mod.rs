@@ -20,8 +20,8 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
-use oncewire_protocol::cluster::LagState;
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::cluster::LagState;
+use oncewire_core::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
@@ -77,6 +77,7 @@ struct Exporter {
     engine: Engine,
     /// The value of the setting `message_memory_bytes_max`.
     memory_bytes_max: u64,
+    descriptors_max: Option<u64>,
     data_dir: Option<PathBuf>,
     session_counts: CachedMetric<SessionCounts>,
     subscriptions: CachedMetric<SubscriptionMetrics>,
@@ -90,6 +91,7 @@ impl Exporter {
         Self {
             engine,
             memory_bytes_max: config.message_memory_bytes_max,
+            descriptors_max: config.descriptors_max(crate::engine::descriptor_limit()),
             data_dir,
             session_counts: CachedMetric::default(),
             subscriptions: CachedMetric::default(),
@@ -116,15 +118,14 @@ impl Exporter {
     async fn collect(&mut self) -> Registry {
         let engine = &self.engine;
         let data_dir = self.data_dir.clone();
+        let descriptors_max = self.descriptors_max;
+        let read_system = move || SystemMetrics::read(data_dir.as_deref(), descriptors_max);
         let (session_counts, subscriptions, system) = tokio::join!(
             self.session_counts
                 .get(|| tokio::spawn(SessionCounts::collect(engine.clone()))),
             self.subscriptions
                 .get(|| tokio::spawn(SubscriptionMetrics::collect(engine.clone()))),
-            self.system
-                .get(|| tokio::task::spawn_blocking(move || SystemMetrics::read(
-                    data_dir.as_deref()
-                ))),
+            self.system.get(|| tokio::task::spawn_blocking(read_system)),
         );
         let mut root = Registry::default();
         if let Some(system) = system {
@@ -406,7 +407,7 @@ fn register_cluster_hubs(registry: &mut Registry, hubs: &[HubCounts]) {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::BootId;
+    use oncewire_core::log::BootId;
 
     use super::*;
     use crate::store::MemoryStore;

@@ -2,7 +2,7 @@
 //!
 //! Each hub keeps its totals up to date, so a scrape asks it one question however many sessions it has.
 
-use oncewire_protocol::hub::{ClientState, SessionTotals};
+use oncewire_core::hub::{ClientState, SessionTotals};
 use oncewire_protocol::wire::Subprotocol;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -100,8 +100,8 @@ mod tests {
     use std::pin::pin;
     use std::sync::Arc;
 
-    use oncewire_protocol::hub::LIST_PAGE_MAX;
-    use oncewire_protocol::log::{BootId, SessionIdentity};
+    use oncewire_core::hub::LIST_PAGE_MAX;
+    use oncewire_core::log::{BootId, SessionIdentity};
     use oncewire_protocol::wire::{ConnectionId, HubName, UserId};
 
     use super::*;
@@ -140,6 +140,7 @@ mod tests {
                 subprotocol: Subprotocol::Json,
                 custom_subprotocol: None,
                 address: None,
+                is_hidden: false,
             },
             roles: Vec::new(),
             groups: Vec::new(),

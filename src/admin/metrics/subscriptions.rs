@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::sync::atomic::AtomicU64;
 
-use oncewire_protocol::hub::SubscriptionStatus;
+use oncewire_core::hub::SubscriptionStatus;
 use oncewire_protocol::wire::HubName;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -198,7 +198,7 @@ impl SubscriptionMetrics {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::{LogEpoch, Offset, Position, SubscriptionSettings};
+    use oncewire_core::log::{LogEpoch, Offset, Position, SubscriptionSettings};
     use oncewire_protocol::wire::SubscriptionName;
     use prometheus_client::encoding::text::encode;
 

@@ -9,8 +9,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use rustix::param::{clock_ticks_per_second, page_size};
-use rustix::process::{Resource, getrlimit};
 
+use crate::engine::descriptor_limit;
 use crate::store;
 
 /// A snapshot of the operating system metrics.
@@ -23,10 +23,11 @@ pub(super) struct SystemMetrics {
 }
 
 impl SystemMetrics {
-    /// Reads the metrics of the process, and those of `data_dir` if there is one.
-    pub(super) fn read(data_dir: Option<&Path>) -> Self {
+    /// Reads the metrics of the process, and those of `data_dir` if there is one. `descriptors_max` is the limit that
+    /// the gateway applies, which may be below the operating system's.
+    pub(super) fn read(data_dir: Option<&Path>, descriptors_max: Option<u64>) -> Self {
         let mut metrics = Self::default();
-        metrics.read_process();
+        metrics.read_process(descriptors_max);
         if let Some(data_dir) = data_dir {
             metrics.read_disk(data_dir);
         }
@@ -52,7 +53,7 @@ impl SystemMetrics {
         }
     }
 
-    fn read_process(&mut self) {
+    fn read_process(&mut self, descriptors_max: Option<u64>) {
         let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         // Fields are numbered as in proc(5). Field 2, the program name in parentheses, may contain spaces, so
         // splitting starts after its closing parenthesis, at field 3.
@@ -91,10 +92,11 @@ impl SystemMetrics {
             "Open file descriptors",
             open_descriptors(),
         );
-        let descriptors_max = getrlimit(Resource::Nofile).current;
+        // The open file limit may have been lowered since the start.
+        let descriptors_max = descriptors_max.into_iter().chain(descriptor_limit()).min();
         self.add_gauge(
             "process_max_fds",
-            "Maximum number of open file descriptors",
+            "Maximum number of open file descriptors: the lower of the open file limit and sockets_max",
             descriptors_max,
         );
     }

@@ -22,14 +22,15 @@ const MESSAGES = {
 };
 
 /**
- * Dispatches `denied` with the error when access is refused, and `pollerror` with the message of a failing poll. That message
- * is empty once all polls succeed again.
+ * Dispatches `denied` with the error when access is refused, `change` after each change, and `outage` with a warning while a
+ * poll fails. That warning is null once all polls succeed again.
  */
 export const apiEvents = new EventTarget();
 
 /** The error message of each poll that is currently failing. */
 const pollErrors = new Map();
 let isPaused = false;
+let changeCount = 0;
 
 export function setPaused(paused) {
   isPaused = paused;
@@ -45,7 +46,7 @@ export function setKey(key) {
 }
 
 /** Sends a request, with `body` as JSON, and returns the response's JSON body. Throws an error with the API's `code` and message. */
-export async function request(path, { method = "GET", body, signal } = {}) {
+async function request(path, { method = "GET", body, signal } = {}) {
   const headers = body ? { "content-type": "application/json" } : {};
   if (hasKey())
     headers.authorization = `Bearer ${sessionStorage.getItem(STORAGE_KEY)}`;
@@ -75,20 +76,34 @@ export async function request(path, { method = "GET", body, signal } = {}) {
   throw Object.assign(new Error(message), { code: json.code });
 }
 
+/** Sends a request that changes something. Then all polls fetch fresh figures, also after a failure, which may be partial. */
+export async function change(method, path, body) {
+  try {
+    return await request(path, { method, body });
+  } finally {
+    changeCount++;
+    dispatch("change");
+  }
+}
+
 /**
- * Requests `path` repeatedly and passes each body to `onResponse`, until `signal` aborts. After the first response, it sends no
- * requests while the page is paused or hidden. If the request can never succeed, it calls `onPermanentError` and stops.
+ * Requests `path` repeatedly and passes each body to `onResponse`, until `signal` aborts. While the page is paused or hidden,
+ * it fetches only the first response, and one after each change or outage. If the request can never succeed, it calls
+ * `onPermanentError` and stops.
  */
 export async function poll(
   path,
   onResponse,
-  { signal, intervalMs = 2000, onPermanentError },
+  { signal, intervalMs = 2000, isPausable = true, onPermanentError },
 ) {
   const id = Symbol(path);
   signal.addEventListener("abort", () => setPollError(id));
-  let isFirst = true;
+  let changesShown;
   while (!signal.aborted) {
-    if (isFirst || !(isPaused || document.hidden)) {
+    const changesBefore = changeCount;
+    const isResting = (isPaused && isPausable) || document.hidden;
+    const isOutdated = changesShown !== changeCount || pollErrors.has(id);
+    if (!isResting || isOutdated) {
       const { body, error } = await request(path, { signal }).then(
         (body) => ({ body }),
         (error) => ({ error }),
@@ -99,17 +114,34 @@ export async function poll(
         onPermanentError && PERMANENT_CODES.includes(error?.code);
       setPollError(id, isPermanent ? undefined : error?.message);
       if (isPermanent) return onPermanentError(error);
-      if (body) onResponse(body);
-      isFirst &&= !body;
+      if (body) {
+        onResponse(body);
+        changesShown = changesBefore;
+      }
     }
-    await new Promise((resolve) => setTimeout(resolve, intervalMs));
+    if (changesBefore === changeCount) await sleepUntilChange(intervalMs);
   }
+}
+
+function sleepUntilChange(timeoutMs) {
+  return new Promise((resolve) => {
+    function wake() {
+      apiEvents.removeEventListener("change", wake);
+      resolve();
+    }
+    apiEvents.addEventListener("change", wake);
+    setTimeout(wake, timeoutMs);
+  });
 }
 
 function setPollError(id, message) {
   if (message) pollErrors.set(id, message);
   else pollErrors.delete(id);
-  dispatch("pollerror", [...pollErrors.values()][0] ?? "");
+  const [first] = pollErrors.values();
+  dispatch(
+    "outage",
+    first ? `${first} The data shown may be out of date. Retrying…` : null,
+  );
 }
 
 function dispatch(type, detail) {

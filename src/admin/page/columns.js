@@ -1,11 +1,11 @@
-/** Column definitions shared by the overview and the lists. The `Table` constructor describes their format. */
-import { openConnection } from "./connection.js";
+/** Column definitions shared by the overview and the lists. `table.js` describes their format. */
 import { h } from "./dom.js";
 import {
   REASONS,
   badge,
   bytes,
   count,
+  dialogLink,
   duration,
   link,
   name,
@@ -13,43 +13,31 @@ import {
   usageBar,
   user,
 } from "./format.js";
-import { openSubscription } from "./subscription.js";
 
-export const HUB = ["Hub", (row) => row.hub, "wide muted hub"];
-/** Shown on narrow screens too, because groups in different hubs can have the same name. */
-export const GROUP_HUB = ["Hub", (row) => row.hub, "muted hub"];
-export const ID = [
-  "Connection",
-  (row) => h("code", {}, row.id),
-  "wide muted id",
-];
+export const HUB = ["Hub", (row) => row.hub, "muted hub"];
+export const ID = ["Connection", (row) => h("code", {}, row.id), "muted id"];
 
 export const CONNECTION = [
   "User",
   (row) =>
-    h(
-      "button",
-      {
-        class: "link",
-        "aria-haspopup": "dialog",
-        click: () => openConnection(row),
-      },
+    dialogLink(
+      { kind: "connection", hub: row.hub, id: row.id },
       user(row.user),
     ),
   "first",
 ];
 export const STATE = ["State", state, "state"];
-export const GROUPS = ["Groups", (row) => count(row.groups), "wide number"];
+export const GROUPS = ["Groups", (row) => count(row.groups), "number"];
 export const PENDING = [
   "Pending",
   (row) => count(row.outboxMessages),
-  "wide number",
+  "number",
 ];
-export const SIZE = ["Size", (row) => bytes(row.outboxBytes), "wide number"];
+export const SIZE = ["Size", (row) => bytes(row.outboxBytes), "number"];
 export const OUTBOX = [
   "Outbox",
   (row) => usageBar(row.outboxPercent),
-  "number outbox",
+  "outbox",
 ];
 
 export const GROUP = [
@@ -60,7 +48,7 @@ export const GROUP = [
 ];
 export const MEMBERS = ["Members", (row) => count(row.members), "number"];
 
-export const USER = ["User", (row) => user(row.user), "first"];
+export const USER = ["User", (row) => user(row.user), "first wraps"];
 export const REASON = [
   "Reason",
   (row) => badge(...(REASONS[row.reason] ?? [row.reason])),
@@ -78,49 +66,51 @@ export const ENDED_AGO = [
 ];
 
 export const REFUSALS = [
-  USER,
-  [
-    "Hub",
-    (row) => link("refusals", { hub: row.hub }, row.hub),
-    "wide muted hub",
-  ],
-  ["Request", (row) => row.request, "wide request"],
-  ["For", (row) => name(row.group ?? row.subscription ?? "")],
+  ["User", refusedUser, "first wraps"],
+  ["Hub", (row) => link("refusals", { hub: row.hub }, row.hub), "muted hub"],
+  ["Request", (row) => row.request, "request"],
+  ["For", refusedTarget, "wraps"],
   ["Error", (row) => badge(row.error, "warn"), "error"],
-  ["Reason", (row) => name(row.reason), "wide muted message"],
-  ["Times", (row) => count(row.count), "wide number"],
-  ["Last", (row) => `${duration(row.secondsAgo)} ago`, "wide number muted"],
+  ["Reason", (row) => name(row.reason), "muted message wraps"],
+  ["Times", (row) => count(row.count), "number"],
+  ["Last", (row) => `${duration(row.secondsAgo)} ago`, "number muted"],
 ];
 
 export const SUBSCRIPTIONS = [
   [
     "Subscription",
     (row) =>
-      h(
-        "button",
-        {
-          class: "link",
-          "aria-haspopup": "dialog",
-          click: () => openSubscription(row),
-        },
+      dialogLink(
+        { kind: "subscription", hub: row.hub, id: row.name },
         name(row.name),
       ),
     "first",
   ],
   HUB,
-  ["Workers", workers, "wide number"],
+  ["Workers", workers, "number"],
   ["Waiting", (row) => count(row.waiting), "number"],
   [
     "Oldest",
     (row) => row.waiting > 0 && duration(row.oldestWaitingSeconds),
-    "wide number",
+    "number",
   ],
-  ["Leased", (row) => count(row.leased), "wide number"],
-  ["Delayed", (row) => count(row.delayed), "wide number"],
-  ["Dead letters", (row) => problemCount(row.dead, "warn"), "wide number"],
-  ["Skipped", (row) => problemCount(row.skipped, "bad"), "wide number"],
-  ["Backlog", backlog, "number outbox"],
+  ["Leased", (row) => count(row.leased), "number"],
+  ["Delayed", (row) => count(row.delayed), "number"],
+  ["Dead letters", deadLetters, "number"],
+  ["Dropped", (row) => count(row.skipped), "number"],
+  ["Backlog", backlog, "outbox"],
 ];
+
+/** A refused connection has a user only if its token's signature was good. */
+function refusedUser(row) {
+  const isUnknown = !row.user && row.request === "connect";
+  return isUnknown ? h("i", {}, "unknown") : user(row.user);
+}
+
+function refusedTarget(row) {
+  const target = row.group ?? row.subscription;
+  return target && name(target);
+}
 
 /** Highlights a subscription that has messages and nobody to work on them. */
 function workers(row) {
@@ -132,10 +122,10 @@ function workers(row) {
 function backlog(row) {
   if (row.lost > 0) return badge(`${count(row.lost)} lost`, "bad");
   if (row.stalled) return badge("stalled", "bad");
-  if (row.paused) return badge("paused", "warn");
-  return usageBar((100 * row.backlogBytes) / row.backlogBytesMax);
+  if (row.paused) return badge(`paused, ${row.fillPercent}%`, "warn");
+  return usageBar(row.fillPercent);
 }
 
-function problemCount(number, tone) {
-  return number > 0 ? badge(count(number), tone) : "0";
+function deadLetters({ dead }) {
+  return dead > 0 ? badge(count(dead), "warn") : "0";
 }

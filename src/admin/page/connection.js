@@ -1,6 +1,9 @@
 /** The dialog that shows one connection, and after a confirmation closes it or revokes its user's tokens. */
-import { poll, request } from "./api.js";
-import { h, setChildren } from "./dom.js";
+import { change } from "./api.js";
+import { askToConfirm } from "./confirmation.js";
+import { Dialog } from "./dialog.js";
+import { button, h } from "./dom.js";
+import { Fields } from "./fields.js";
 import {
   badge,
   bytes,
@@ -13,6 +16,7 @@ import {
   usageBar,
   user,
 } from "./format.js";
+import { apiPath } from "./route.js";
 
 const FIELDS = {
   State: (connection) =>
@@ -30,143 +34,104 @@ const FIELDS = {
     const links = groupNames.map((group) =>
       link("connections", { hub, group }, name(group)),
     );
-    // Close the dialog explicitly: a link to the current view causes no navigation.
-    const click = ({ target }) =>
-      target.closest("a")?.closest("dialog").close();
     return h(
       "div",
-      { class: "chips", click },
+      { class: "chips" },
       links,
       groups > links.length && `and ${count(groups - links.length)} more`,
     );
   },
+  Token: ({ isTokenRevoked }) =>
+    isTokenRevoked && [
+      badge("revoked", "bad"),
+      " The client gets nothing until it brings a new token.",
+    ],
+  "Token expiry": tokenExpiry,
+  Roles: ({ roles }) => roleList(roles) || h("i", {}, "none"),
+  "Granted since": ({ grantedRoles }) => roleList(grantedRoles),
+  "Revoked since": ({ revokedRoles }) => roleList(revokedRoles),
 };
 
 function socketTime(text) {
   return text ? time(text) : h("i", {}, "no socket on this gateway");
 }
 
-const CLOSE_WARNING =
-  "This ends the session permanently. A disconnected client loses its pending messages. The client can open a new session.";
-const REVOKE_WARNING =
-  "This closes all of the user's sockets in this hub, and refuses the tokens that were issued until now. The user can go on with a new token from your application.";
+function roleList(roles) {
+  const lines = roles.map((role) => h("div", {}, h("code", {}, name(role))));
+  return lines.length > 0 && lines;
+}
 
-export function openConnection(connection) {
-  const hubPath = `hubs/${encodeURIComponent(connection.hub)}`;
-  const path = `${hubPath}/connections/${encodeURIComponent(connection.id)}`;
-  const polling = new AbortController();
-  const fields = Object.entries(FIELDS).map(([title, value]) => ({
-    title,
-    value,
-    element: h("dd"),
-  }));
-  const message = h("p", { role: "status" });
-  const backButton = h(
-    "button",
-    { autofocus: true, click: () => dialog.close() },
-    "Back",
-  );
-  const revokeButton = h(
-    "button",
-    {
-      class: "danger",
-      click: () => ask(REVOKE_WARNING, "Yes, revoke them", revokeTokens),
-    },
+function tokenExpiry({ tokenExpiresAt, endsWithToken }) {
+  if (!tokenExpiresAt) return h("i", {}, "not known");
+  const effect = endsWithToken
+    ? "From then on, the session needs a new token."
+    : "The session outlives its token.";
+  return [time(tokenExpiresAt), h("div", { class: "muted" }, effect)];
+}
+
+export function openConnection(target) {
+  const path = apiPath(target);
+  const dialog = new Dialog();
+  const fields = new Fields(FIELDS);
+  const revokeButton = button(
     "Revoke tokens…",
+    () => askToRevoke(dialog, connection),
+    "danger",
   );
-  const closeButton = h(
-    "button",
-    {
-      class: "danger",
-      click: () => ask(CLOSE_WARNING, "Yes, close it", closeConnection),
-    },
+  const closeButton = button(
     "Close connection…",
+    () => askToClose(dialog, path),
+    "danger",
   );
-  const confirmButton = h("button", { class: "danger solid", click: confirm });
-  const dialog = h(
-    "dialog",
-    { class: "panel", "aria-labelledby": "dialog-title", close: dispose },
-    h("h2", { id: "dialog-title" }, user(connection.user)),
-    h(
-      "dl",
-      {},
-      fields.flatMap(({ title, element }) => [h("dt", {}, title), element]),
-    ),
-    message,
-    // The confirmation appears away from the button that asks for it, so a double click cannot confirm by accident.
-    h(
-      "div",
-      { class: "actions" },
-      confirmButton,
-      backButton,
-      revokeButton,
-      closeButton,
-    ),
-  );
-  /** The action that waits for a confirmation. */
-  let pendingAction;
+  let connection;
 
   function show(latest) {
     connection = latest;
-    for (const { value, element } of fields)
-      setChildren(element, value(connection));
-    const isAsking = pendingAction !== undefined;
-    confirmButton.hidden = !isAsking;
-    revokeButton.hidden = isAsking || !connection.userId;
-    closeButton.hidden = isAsking || connection.hasEnded;
+    dialog.setTitle(user(connection.user));
+    fields.show(connection);
+    revokeButton.hidden = !connection.userId;
+    closeButton.hidden = connection.hasEnded;
   }
 
-  function ask(warning, label, action) {
-    pendingAction = action;
-    setChildren(confirmButton, label);
-    tell(warning);
+  function showEnded() {
+    if (connection) show({ ...connection, hasEnded: true });
+    dialog.tell("This session has ended.");
   }
 
-  async function confirm() {
-    confirmButton.disabled = true;
-    try {
-      await pendingAction();
-    } catch (error) {
-      setChildren(message, error.message);
-    }
-    confirmButton.disabled = false;
-  }
+  revokeButton.hidden = closeButton.hidden = true;
+  dialog.open({
+    title: "Connection",
+    body: [fields.element],
+    actions: [dialog.backButton(), revokeButton, closeButton],
+  });
+  dialog.poll(path, show, showEnded);
+  return dialog;
+}
 
-  async function closeConnection() {
-    await request(path, { method: "DELETE" });
-    showEnded("The connection is closed.");
-  }
+function askToClose(dialog, path) {
+  askToConfirm(dialog, {
+    title: "Close this connection?",
+    path,
+    describe: ({ outboxMessages }) =>
+      `This ends the session permanently, and drops its pending messages: ${count(outboxMessages)} at the moment. The client can open a new session.`,
+    answer: "Yes, close it",
+    action: async () => {
+      await change("DELETE", path);
+      return "The connection is closed.";
+    },
+  });
+}
 
-  async function revokeTokens() {
-    const userPath = `${hubPath}/users/${encodeURIComponent(connection.userId)}`;
-    await request(`${userPath}/:revokeTokens`, { method: "POST", body: {} });
-    pendingAction = undefined;
-    tell("The user's tokens are revoked.");
-  }
-
-  function showEnded(text) {
-    polling.abort();
-    pendingAction = undefined;
-    tell(text, { hasEnded: true });
-  }
-
-  function tell(text, changes) {
-    show({ ...connection, ...changes });
-    setChildren(message, text);
-    backButton.focus();
-  }
-
-  function dispose() {
-    polling.abort();
-    dialog.remove();
-  }
-
-  show(connection);
-  document.body.append(dialog);
-  dialog.showModal();
-  poll(path, show, {
-    signal: polling.signal,
-    intervalMs: 1000,
-    onPermanentError: () => showEnded("This session has ended."),
+function askToRevoke(dialog, { hub, userId }) {
+  const path = `hubs/${encodeURIComponent(hub)}/users/${encodeURIComponent(userId)}`;
+  askToConfirm(dialog, {
+    title: "Revoke this user's tokens?",
+    describe: () =>
+      "This closes all of the user's sockets in this hub, and refuses the tokens that were issued until now. The user can go on with a new token from your application.",
+    answer: "Yes, revoke them",
+    action: async () => {
+      await change("POST", `${path}/:revokeTokens`, {});
+      return "The user's tokens are revoked.";
+    },
   });
 }

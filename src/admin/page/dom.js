@@ -1,6 +1,12 @@
 /** DOM helpers. Text is never parsed as markup, which the page's content security policy forbids. */
 
-/** Creates an element. A function attribute becomes an event listener. `false`, `null` and `undefined` values are skipped. */
+/** @typedef {Node | string | false | null | undefined | Content[]} Content */
+
+/**
+ * Creates an element. A function attribute becomes an event listener. `false`, `null` and `undefined` values are skipped.
+ *
+ * @returns {any}
+ */
 export function h(tag, attributes = {}, ...children) {
   const isSvg = tag === "svg" || tag === "path";
   const element = isSvg
@@ -12,6 +18,15 @@ export function h(tag, attributes = {}, ...children) {
       element.setAttribute(name, value === true ? "" : value);
   }
   element.append(...children.flat().filter(isPresent));
+  return element;
+}
+
+/** Creates a button. To disable it, set its `ariaDisabled`: unlike `disabled`, that lets it keep the keyboard's focus. */
+export function button(label, onPress, classes = "") {
+  function click() {
+    if (element.ariaDisabled !== "true") onPress();
+  }
+  const element = h("button", { class: classes, click }, label);
   return element;
 }
 

@@ -1,5 +1,6 @@
 /** Formats numbers, names and states for display. */
 import { h } from "./dom.js";
+import { readRoute, toHash } from "./route.js";
 
 /** Characters that are invisible or change the direction of text. The two joiners are exempt, because emoji and some scripts need them. */
 const INVISIBLE = /(?![\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
@@ -100,9 +101,11 @@ export function usageBar(percent) {
 
 /** Renders a link to a view with the given filters. */
 export function link(view, filters, ...children) {
-  return h(
-    "a",
-    { href: `#/${view}?${new URLSearchParams(filters)}` },
-    ...children,
-  );
+  return h("a", { href: toHash({ view, filters }) }, ...children);
+}
+
+/** Renders a link that opens a dialog over the current view. */
+export function dialogLink(target, ...children) {
+  const href = toHash({ ...readRoute(), target });
+  return h("a", { href, "aria-haspopup": "dialog" }, ...children);
 }

@@ -5,7 +5,6 @@ import {
   ENDED_AGO,
   GROUP,
   GROUPS,
-  GROUP_HUB,
   HUB,
   ID,
   MEMBERS,
@@ -21,6 +20,7 @@ import {
 } from "./columns.js";
 import { h, setChildren } from "./dom.js";
 import { REASONS, count, link, name, plural } from "./format.js";
+import { readRoute, toHash } from "./route.js";
 import { Table } from "./table.js";
 
 const ROWS_MAX = 100;
@@ -31,7 +31,7 @@ export const connections = listView({
   noun: "connection",
   title: "Connections",
   description:
-    "Select one to see its groups, to close it, or to revoke its user's tokens.",
+    "Select one to see its groups and roles, to close it, or to revoke its user's tokens.",
   placeholder: "User or connection id",
   dropdown: {
     key: "order",
@@ -51,7 +51,7 @@ export const groups = listView({
   title: "Groups",
   description: "Largest first. Select one to see its members.",
   placeholder: "Group name",
-  columns: [GROUP, GROUP_HUB, MEMBERS],
+  columns: [GROUP, HUB, MEMBERS],
   emptyText: "No client is in a group.",
 });
 
@@ -70,12 +70,12 @@ export const subscriptions = listView({
 export const refusals = listView({
   view: "refusals",
   noun: "refusal",
-  title: "Refused requests",
-  description:
-    "Clients' requests that this gateway refused: up to 100 for each hub. Repeats share a row.",
+  title: "Refused connections and requests",
+  description: "The latest that this gateway refused. Repeats share a row.",
   placeholder: "User, group or subscription",
   columns: REFUSALS,
-  emptyText: "This gateway has refused no client's request since it started.",
+  emptyText:
+    "This gateway has refused no connection and no request since it started.",
 });
 
 export const endedSessions = listView({
@@ -155,7 +155,7 @@ function listView({
       if (signal.aborted) return;
       if (value) filters.set(key, value);
       else filters.delete(key);
-      history.replaceState(null, "", `#/${view}?${filters}`);
+      history.replaceState(null, "", toHash({ ...readRoute(), filters }));
       restartPolling();
     }
 

@@ -1,5 +1,7 @@
 /** The admin page: sign-in, routing, and the header's buttons. It has no build step and no dependencies. */
 import { apiEvents, hasKey, poll, setKey, setPaused } from "./api.js";
+import { openConnection } from "./connection.js";
+import { ignoreRepeatedInput } from "./dialog.js";
 import { h, setChildren } from "./dom.js";
 import {
   connections,
@@ -9,6 +11,8 @@ import {
   subscriptions,
 } from "./lists.js";
 import { overview } from "./overview.js";
+import { readRoute, viewHash } from "./route.js";
+import { openSubscription } from "./subscription.js";
 
 /** Each view is a function of the URL's filters and an abort signal, and returns the view's elements. */
 const VIEWS = {
@@ -19,6 +23,7 @@ const VIEWS = {
   refusals,
   "ended-sessions": endedSessions,
 };
+const DIALOGS = { connection: openConnection, subscription: openSubscription };
 const THEMES = ["auto", "light", "dark"];
 const THEME_KEY = "oncewire/theme";
 
@@ -31,12 +36,14 @@ const [main, nav, pause, theme, signOut, errorBanner] = [
   "#connection-error",
 ].map((selector) => document.querySelector(selector));
 let viewController = new AbortController();
+/** The dialog that the address has opened. */
+let dialog;
 
 /** Aborts the current view, and returns the abort signal for the next one. */
 function resetView({ isSignedIn }) {
   viewController.abort();
   viewController = new AbortController();
-  document.querySelector("dialog")?.close();
+  closeDialog();
   nav.hidden = pause.hidden = !isSignedIn;
   signOut.hidden = !isSignedIn || !hasKey();
   return viewController.signal;
@@ -48,14 +55,34 @@ function checkAccess() {
 }
 
 function route() {
-  const [, requested, query] = /^[#/]*([^?]*)(.*)/.exec(location.hash);
+  const { view: requested, filters } = readRoute();
   const view = Object.hasOwn(VIEWS, requested) ? requested : "overview";
   main.replaceChildren(
-    ...VIEWS[view](new URLSearchParams(query), resetView({ isSignedIn: true })),
+    ...VIEWS[view](filters, resetView({ isSignedIn: true })),
   );
   for (const link of nav.children)
     link.ariaCurrent = link.hash === `#/${view}` ? "page" : null;
   document.title = `${nav.querySelector("[aria-current]").textContent} · Oncewire admin`;
+  showDialog();
+}
+
+/** Shows the dialog that the address names, if any. When the user closes it, the address goes back to that of the view. */
+function showDialog() {
+  closeDialog();
+  const { target } = readRoute();
+  if (!target) return;
+  dialog = DIALOGS[target.kind](target);
+  dialog.signal.addEventListener("abort", returnToView);
+}
+
+function returnToView() {
+  location.hash = viewHash();
+}
+
+/** Closes the dialog, and leaves the address as it is. */
+function closeDialog() {
+  dialog?.signal.removeEventListener("abort", returnToView);
+  dialog?.close();
 }
 
 function showAccessDenied(error) {
@@ -116,11 +143,8 @@ function setTheme(themeName) {
 }
 
 apiEvents.addEventListener("denied", ({ detail }) => showAccessDenied(detail));
-apiEvents.addEventListener("pollerror", ({ detail }) =>
-  setChildren(
-    errorBanner,
-    detail ? `${detail} The data shown may be out of date. Retrying…` : null,
-  ),
+apiEvents.addEventListener("outage", ({ detail }) =>
+  setChildren(errorBanner, detail),
 );
 theme.addEventListener("click", () =>
   setTheme(
@@ -138,8 +162,10 @@ signOut.addEventListener("click", () => {
   setKey(null);
   showAccessDenied({ code: "Error.Unauthorized" });
 });
-addEventListener("hashchange", () => {
+addEventListener("hashchange", ({ oldURL, newURL }) => {
   if (nav.hidden) return;
+  // The view stays behind a dialog, with its scroll position and the link to which the focus returns.
+  if (viewHash(oldURL) === viewHash(newURL)) return showDialog();
   route();
   scrollTo(0, 0);
   main.focus({ preventScroll: true });
@@ -151,5 +177,6 @@ addEventListener("keydown", (event) => {
   search.focus();
 });
 
+ignoreRepeatedInput();
 setTheme(localStorage.getItem(THEME_KEY) ?? "auto");
 checkAccess();

@@ -4,7 +4,7 @@ import {
   CONNECTION,
   ENDED_AGO,
   GROUP,
-  GROUP_HUB,
+  HUB,
   MEMBERS,
   OUTBOX,
   PENDING,
@@ -33,8 +33,8 @@ const SAMPLES_MIN = 30;
 
 const TRAFFIC = [
   ["Sockets", ({ current }) => count(current.sockets), "number"],
-  ["In/s", ({ current }) => count(current.inPerSecond), "wide number"],
-  ["Out/s", ({ current }) => count(current.outPerSecond), "wide number"],
+  ["In/s", ({ current }) => count(current.inPerSecond), "number"],
+  ["Out/s", ({ current }) => count(current.outPerSecond), "number"],
 ];
 
 const AUDIT = [
@@ -49,14 +49,14 @@ const AUDIT = [
       audit.balanced ? badge("balanced", "good") : badge("not balanced", "bad"),
     "state",
   ],
-  ["Published", (audit) => count(audit.published), "wide number"],
-  ["Repeats ignored", (audit) => count(audit.suppressed), "wide number"],
-  ["Expected", (audit) => count(audit.owed), "wide number"],
+  ["Published", (audit) => count(audit.published), "number"],
+  ["Repeats ignored", (audit) => count(audit.suppressed), "number"],
+  ["Expected", (audit) => count(audit.owed), "number"],
   ["Delivered", (audit) => count(audit.delivered), "number"],
-  ["Acked", (audit) => count(audit.acknowledged), "wide number"],
-  ["Expired", (audit) => count(audit.expired), "wide number"],
-  ["Waiting", (audit) => count(audit.waiting), "wide number"],
-  ["Session ended", (audit) => count(audit.endedUnacknowledged), "wide number"],
+  ["Acked", (audit) => count(audit.acknowledged), "number"],
+  ["Expired", (audit) => count(audit.expired), "number"],
+  ["Waiting", (audit) => count(audit.waiting), "number"],
+  ["Session ended", (audit) => count(audit.endedUnacknowledged), "number"],
 ];
 
 /** The explanation shown for each health status other than `ready`. */
@@ -85,11 +85,11 @@ export function overview(_, signal) {
   const nodes = new Table("Gateways", [
     ["Gateway", (node) => node.name, "first"],
     ["Health", (node) => health(node.health), "state"],
-    ["Version", (node) => node.version, "wide muted"],
-    ["Sessions", (node) => count(node.sessions), "wide number"],
+    ["Version", (node) => node.version, "muted"],
+    ["Sessions", (node) => count(node.sessions), "number"],
     ...TRAFFIC,
-    ["Lag", (node) => `${node.lagSeconds.toFixed(1)} s`, "wide number"],
-    ["Clock", (node) => `${count(node.clockSkewMs)} ms`, "wide number"],
+    ["Lag", (node) => `${node.lagSeconds.toFixed(1)} s`, "number"],
+    ["Clock", (node) => `${count(node.clockSkewMs)} ms`, "number"],
   ]);
   const cluster = h("div", { hidden: true }, panel("Gateways", nodes));
   const hubCount = h("span", { class: "muted" });
@@ -109,7 +109,7 @@ export function overview(_, signal) {
     PENDING,
     OUTBOX,
   ]);
-  const groups = new Table("Largest groups", [GROUP, GROUP_HUB, MEMBERS]);
+  const groups = new Table("Largest groups", [GROUP, HUB, MEMBERS]);
   const endedTitle = h("span", {}, "Recently ended");
   const ended = new Table("Recently ended", [USER, REASON, ENDED_AGO]);
   const subscriptions = new Table("Fullest backlogs", SUBSCRIPTIONS);
@@ -122,14 +122,17 @@ export function overview(_, signal) {
       link("subscriptions", {}, "All subscriptions"),
     ),
   );
-  const refusals = new Table("Refused requests", REFUSALS);
+  const refusals = new Table("Refused connections and requests", REFUSALS);
   const refused = h(
     "div",
     { hidden: true },
-    panel("Refused requests", refusals, link("refusals", {}, "All refusals")),
+    panel(
+      "Refused connections and requests",
+      refusals,
+      link("refusals", {}, "All refusals"),
+    ),
   );
   const audits = new Table("Delivery audit", AUDIT);
-  audits.element.className = "audit";
 
   function show(data) {
     setChildren(
