@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use futures_util::future::{BoxFuture, join};
-use oncewire_protocol::log::BootId;
+use oncewire_core::log::BootId;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
@@ -259,7 +259,7 @@ impl Gateway {
         })
     }
 
-    /// Returns a warning if a certificate in `tls_cert` has expired or is not valid yet.
+    /// Returns a warning if a certificate in `tls_cert` is out of date, or if the chain seems incomplete.
     pub fn certificate_warning(&self) -> Option<String> {
         self.tls.as_ref()?.warning()
     }
@@ -471,6 +471,7 @@ impl Gateway {
     fn demo_router(&self, faults: Arc<FaultInjector>, admin_address: Option<SocketAddr>) -> Router {
         let has_admin_page = self.config.admin_key.is_some();
         demo::router(Demo {
+            engine: self.engine.clone(),
             config: Arc::clone(&self.config),
             admin_address: if has_admin_page { admin_address } else { None },
             access_keys: self.identity.local_keys().clone(),

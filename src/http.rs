@@ -13,7 +13,6 @@ use axum::http::{Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use reqwest::{Body, Client, ClientBuilder, NoProxy, Proxy, redirect, retry};
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
@@ -339,29 +338,27 @@ pub fn tls_config(tls_ca: Option<&Path>) -> Result<ClientConfig, ClientError> {
     tls_config_with_roots(load_roots(tls_ca)?)
 }
 
-/// Returns the file that `SSL_CERT_FILE` names in place of the system's CAs.
-pub(crate) fn system_ca_file() -> Option<PathBuf> {
-    std::env::var_os("SSL_CERT_FILE").map(PathBuf::from)
-}
-
 /// Returns the contents of a CA file, or nothing if it is unreadable.
 fn read_ca_file(path: &Path) -> Result<Vec<u8>, ClientError> {
     match pem::read(path) {
         Ok(pem) => Ok(pem),
         Err(PemError::Unreadable { .. }) => Ok(Vec::new()),
-        Err(error @ PemError::Joined(_)) => Err(ClientError::JoinedCaFile(error)),
+        Err(error) => Err(ClientError::JoinedCaFile(error)),
     }
 }
 
 /// Returns the CAs in the PEM file `tls_ca`, or the system's CAs if `tls_ca` is `None`.
-fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
+///
+/// # Errors
+/// Fails if there are none, or if `tls_ca` has an invalid one.
+pub(crate) fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
     let mut store = RootCertStore::empty();
     let Some(path) = tls_ca else {
         // System trust stores can contain malformed certificates. Skip those.
         store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        // That call has skipped each certificate that follows a byte order mark.
-        if let Some(path) = system_ca_file() {
-            let pem = read_ca_file(&path)?;
+        // That call reads `SSL_CERT_FILE` too, but does not decode it as `pem::read` does.
+        if let Some(path) = std::env::var_os("SSL_CERT_FILE") {
+            let pem = read_ca_file(Path::new(&path))?;
             store.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
         }
         if store.is_empty() {
@@ -382,7 +379,7 @@ fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
 
 fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientError> {
     Ok(
-        ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        ClientConfig::builder_with_provider(Arc::new(crate::crypto::provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| ClientError::Setup(error.to_string()))?
             .with_root_certificates(roots)

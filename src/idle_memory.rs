@@ -14,10 +14,8 @@ thread_local! {
 }
 
 /// Returns the calling thread's free pages to the system.
-#[expect(unsafe_code, reason = "mimalloc has no safe interface for this")]
 pub fn collect() {
-    // SAFETY: the function has no requirements. It frees only pages without a live block.
-    unsafe { libmimalloc_sys::mi_collect(true) };
+    mimalloc::collect(true);
 }
 
 /// Calls [`collect`] at most every 10 seconds. It is for a thread that is about to sleep, but can't know for how long.

@@ -2,7 +2,7 @@
 //! and adds exactly-once sessions.
 //!
 //! This crate is the server: it has the networking, the storage and the clock. The decisions are made in the crate
-//! `oncewire_protocol`, which does no I/O. That crate's front page lists the invariants R1 to R17, which comments cite
+//! `oncewire_core`, which does no I/O. That crate's front page lists the invariants R1 to R17, which comments cite
 //! by number. To run a gateway, start with the [`gateway`] module.
 //!
 //! # The promise
@@ -49,6 +49,7 @@
 //! | [`telemetry`] | Provides logging, the audit log and metric counters. |
 //! | [`traces`] | Samples OpenTelemetry traces and exports them over OTLP. |
 //! | [`http`] | Provides the HTTP client for outgoing requests. |
+//! | [`crypto`] | Chooses the algorithms for TLS. |
 //! | [`pem`] | Reads files of certificates and keys. |
 //! | [`query`] | Parses URL query strings. |
 //! | [`idle_memory`] | Makes idle threads return their free memory. |
@@ -57,17 +58,17 @@
 //! Dependencies run in one direction:
 //!
 //! ```text
-//! bin -> demo -> {edge, rest, events, admin} -> engine -> store -> oncewire_protocol
+//! bin -> demo -> {edge, rest, events, admin} -> engine -> store -> oncewire_core
 //! ```
 //!
-//! `auth`, `config`, `http`, `idle_memory`, `no_links`, `pem`, `query`, `reload` and `telemetry` are leaves: they import no other
-//! module of this crate, except that `auth` uses `telemetry` to report refused tokens, and `http` uses `pem`. `identity` and
-//! `traces` import only leaves. `edge` and `rest` use `identity` to authenticate requests.
+//! `auth`, `config`, `crypto`, `http`, `idle_memory`, `no_links`, `pem`, `query`, `reload`, `telemetry` and `text` are leaves:
+//! they import only other leaves, as `auth` imports `telemetry` to report refused tokens. `identity` and
+//! `traces` import only leaves too. `edge` and `rest` use `identity` to authenticate requests.
 //!
 //! # The path of a message
 //!
 //! A client publishes with a `sendToGroup` request, which goes through these steps. The `driver`, `hub` and `session`
-//! modules are in `oncewire_protocol`.
+//! modules are in `oncewire_core`.
 //!
 //! 1. `edge::socket::reader` reads WebSocket frames, and `driver::socket::reader` decodes the frames into requests.
 //! 2. `engine::AttachedSocket` queues the request for its hub. Until its outcome is known, the request counts against
@@ -91,6 +92,7 @@
 pub mod admin;
 pub mod auth;
 pub mod config;
+pub mod crypto;
 pub mod demo;
 pub mod edge;
 pub mod engine;
@@ -106,4 +108,5 @@ pub mod reload;
 pub mod rest;
 pub mod store;
 pub mod telemetry;
+pub mod text;
 pub mod traces;

@@ -5,11 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use memchr::memmem;
+use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-/// The byte order mark in UTF-8, which some editors on Windows put at the start of a file.
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-/// The byte order marks in UTF-16, little-endian and big-endian. Windows PowerShell writes the first.
-const UTF_16_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
+use crate::text;
 
 /// An error in reading a PEM file. Messages never contain the file's contents.
 #[derive(Debug, thiserror::Error)]
@@ -28,9 +27,18 @@ pub enum PemError {
         .0.display()
     )]
     Joined(PathBuf),
+    /// The file contains no private key, or only a damaged one.
+    #[error("no private key in {}: expected a complete key in PEM", .0.display())]
+    NoKey(PathBuf),
+    /// The private key needs a passphrase.
+    #[error(
+        "the private key in {} is encrypted: remove its passphrase with `openssl pkey -in FILE -out NEW_FILE`",
+        .0.display()
+    )]
+    EncryptedKey(PathBuf),
 }
 
-/// Returns the contents of a PEM file without byte order marks. Joined files can have several.
+/// Returns the contents of a PEM file in UTF-8, without byte order marks. Comments may be in any encoding.
 ///
 /// # Errors
 /// Fails if the file can't be read, or if two of its parts are joined without a line break.
@@ -39,30 +47,27 @@ pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
         path: path.to_owned(),
         source,
     })?;
-    let pem = without_byte_order_marks(&bytes);
-    if lines(&pem).any(is_joined) {
+    // Files that were joined keep the marks of all but the first.
+    let pem = text::decode_lossy(&bytes).replace('\u{feff}', "");
+    if lines(pem.as_bytes()).any(is_joined) {
         return Err(PemError::Joined(path.to_owned()));
     }
-    Ok(pem)
+    Ok(pem.into_bytes())
 }
 
-/// Returns true if the file can be read, and has a byte order mark: that of UTF-8 anywhere, or one of UTF-16 at its start.
-pub(crate) fn has_byte_order_mark(path: &Path) -> bool {
-    let Ok(bytes) = std::fs::read(path) else {
-        return false;
-    };
-    let is_utf_16 = UTF_16_MARKS.iter().any(|mark| bytes.starts_with(mark));
-    is_utf_16 || memmem::find(&bytes, BYTE_ORDER_MARK).is_some()
-}
-
-fn without_byte_order_marks(mut bytes: &[u8]) -> Vec<u8> {
-    let mut kept = Vec::with_capacity(bytes.len());
-    while let Some(at) = memmem::find(bytes, BYTE_ORDER_MARK) {
-        kept.extend_from_slice(&bytes[..at]);
-        bytes = &bytes[at + BYTE_ORDER_MARK.len()..];
-    }
-    kept.extend_from_slice(bytes);
-    kept
+/// Returns the first private key in `pem` that is not encrypted. `path` is used only in errors.
+///
+/// # Errors
+/// Fails if there is none.
+pub(crate) fn private_key(pem: &[u8], path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
+    // The parser's own error can quote the file.
+    PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
+        if lines(pem).any(announces_encryption) {
+            PemError::EncryptedKey(path.to_owned())
+        } else {
+            PemError::NoKey(path.to_owned())
+        }
+    })
 }
 
 /// Returns the number of lines that are meant to begin or end a certificate. The parser silently skips a certificate whose
@@ -81,6 +86,11 @@ fn lines(pem: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 fn is_joined(line: &[u8]) -> bool {
     memmem::rfind(line, b"-----BEGIN ").is_some_and(|at| at > 0)
+}
+
+/// Returns true for the label of an encrypted key in PKCS #8, and for the header of one in OpenSSL's older format.
+fn announces_encryption(line: &[u8]) -> bool {
+    line.starts_with(b"-----BEGIN ENCRYPTED ") || line.starts_with(b"Proc-Type: 4,ENCRYPTED")
 }
 
 fn is_certificate_boundary(line: &[u8]) -> bool {

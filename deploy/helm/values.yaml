@@ -65,9 +65,11 @@ envFrom: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# See docs/operations/sizing.md before you set a memory limit.
+# The gateway derives its limits on messages and sockets from the memory limit: 1Gi allows about 30,000 clients.
+# See docs/operations/sizing.md. Change the request and the limit together.
 resources:
   requests: { cpu: 500m, memory: 1Gi }
+  limits: { memory: 1Gi }
 
 # For the Service that your ingress uses. A cloud's load balancer may read its health check and timeouts there.
 serviceAnnotations: {}

@@ -90,6 +90,8 @@ spec:
             timeoutSeconds: 2
           image: "registry.example.com/oncewire:0.1.0"
           resources:
+            limits:
+              memory: 1Gi
             requests:
               cpu: 500m
               memory: 1Gi

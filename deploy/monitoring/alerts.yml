@@ -88,7 +88,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Over 80 % of the file descriptors are used
-          description: Each client uses one. Raise the process's open file limit, or add a gateway.
+          description: Each client uses one. Add memory or raise the open file limit, whichever is the lower limit, or add a gateway.
 
       - alert: OncewireSessionsDropped
         expr: increase(oncewire_sessions_ended_total{reason=~"outbox_full|evicted"}[5m]) > 0
@@ -218,7 +218,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Clients come faster than a connect handler answers
-          description: The gateway's log names the handler. Give it more workers, or make it faster.
+          description: The gateway's log names the handler. Give it more workers, or make it faster. If it has idle workers, raise connect_calls_max.
 
       - alert: OncewireRestFailing
         expr: |

@@ -79,6 +79,11 @@ impl<'a> IssuedToken<'a> {
             .cloned()
     }
 
+    /// Returns the claims without checking the signature, or `None` if they are malformed.
+    pub fn unverified_claims(&self) -> Option<IssuedClaims> {
+        jwt::unverified_claims(self.text).map(IssuedClaims::new)
+    }
+
     /// Verifies the token and returns its claims. `key` must belong to the issuer that the token names. The
     /// caller must check that the token is meant for this gateway.
     ///
@@ -92,8 +97,7 @@ impl<'a> IssuedToken<'a> {
         if !jwt::has_valid_signature(self.text, &key.key, key.algorithm) {
             return Err(TokenError::BadIssuerSignature);
         }
-        let claims =
-            IssuedClaims::new(jwt::unverified_claims(self.text).ok_or(TokenError::Malformed)?);
+        let claims = self.unverified_claims().ok_or(TokenError::Malformed)?;
         check_validity_period(claims.time("exp")?, claims.time("nbf")?, now_unix_seconds)?;
         Ok(claims)
     }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use jsonwebtoken::{DecodingKey, EncodingKey};
 use parking_lot::RwLock;
 use sha2::Sha256;
@@ -69,9 +69,11 @@ impl AccessKeys {
         let set = KeySet {
             // Never fails: HMAC accepts keys of any length.
             event_macs: keys.clone().filter_map(|key| new_mac(key).ok()).collect(),
-            signing_key: EncodingKey::from_secret(primary.as_bytes()),
+            signing_key: EncodingKey::from_secret(primary.as_bytes())
+                .map_err(|_| AccessKeyError::TooShort(KeyName::Primary))?,
+            // Only an empty key would fail.
             verifying_keys: keys
-                .map(|key| DecodingKey::from_secret(key.as_bytes()))
+                .filter_map(|key| DecodingKey::from_secret(key.as_bytes()).ok())
                 .collect(),
         };
         Ok(Self(Arc::new(RwLock::new(Arc::new(set)))))

@@ -26,7 +26,7 @@ use sha2::Sha256;
 
 pub use access_token::{
     CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, TokenTimes, USER_RULE,
-    all_claims, is_valid_user,
+    all_claims, is_valid_user, unverified_user,
 };
 pub use audience::{ClientAudience, ExpectedAudience, RestAudience, url_from_authority};
 pub use continuation::ContinuationTokens;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::Extensions;
-use oncewire_protocol::session::Account;
+use oncewire_core::session::Account;
 use parking_lot::Mutex;
 
 /// The account that pays for what an HTTP connection reads, and for its slot. It is that of the connection's latest

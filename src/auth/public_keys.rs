@@ -120,10 +120,10 @@ impl Jwk {
             ),
             _ => return None,
         };
+        // .NET writes an empty list for a key without restrictions.
+        let operations = self.key_ops.unwrap_or_default();
         let can_verify = self.r#use.is_none_or(|key_use| key_use == "sig")
-            && self
-                .key_ops
-                .is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
+            && (operations.is_empty() || operations.iter().any(|operation| operation == "verify"));
         let is_allowed = |algorithm: &Algorithm| {
             self.alg
                 .as_deref()

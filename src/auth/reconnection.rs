@@ -28,7 +28,7 @@ use std::net::IpAddr;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
-use oncewire_protocol::log::AddressTag;
+use oncewire_core::log::AddressTag;
 use sha2::Sha256;
 
 /// The version of the token format.

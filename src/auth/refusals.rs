@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Instant;
 
-use oncewire_protocol::hub;
+use oncewire_core::hub;
 
 use super::TokenError;
 use crate::telemetry::{Counters, LogThrottle, TokenRefusal};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::log::{NodeName, NodeNameError};
+use oncewire_core::log::{NodeName, NodeNameError};
 
 use super::{Config, Store};
 

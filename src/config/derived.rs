@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::session::RateLimits;
+use oncewire_core::session::RateLimits;
 
-use super::Config;
 use super::limits::RequestIdWindow;
+use super::{Config, machine_memory_bytes};
 
 /// The burst size of rate limits: an idle client may save up this many seconds of each rate.
 const BURST_SECONDS: u64 = 5;
@@ -18,8 +18,26 @@ const REQUEST_ID_SECONDS_MIN: u32 = 300;
 const REQUEST_IDS_MIN: u32 = 100_000;
 /// The upper bound of [`RequestIdWindow::ids_max`]. Each id takes 40 bytes in every checkpoint.
 const REQUEST_IDS_MAX: u32 = 1_000_000;
+/// The memory of the machine for each socket that is allowed by default, in bytes. An idle socket with TLS takes about a
+/// third of that.
+const MEMORY_PER_SOCKET_BYTES: u64 = 32 * 1024;
 
 impl Config {
+    /// Returns the number of file descriptors that the gateway may use, or `None` if there is no limit. That is the lower
+    /// of `sockets_max` and `open_files_max`, the operating system's limit.
+    pub fn descriptors_max(&self, open_files_max: Option<u64>) -> Option<u64> {
+        let sockets_max = self.sockets_max.or(self.sockets_by_memory());
+        sockets_max.into_iter().chain(open_files_max).min()
+    }
+
+    /// Returns the number of sockets that the memory allows, or `None` if it is unknown or `sockets_max` is set.
+    pub fn sockets_by_memory(&self) -> Option<u64> {
+        if self.sockets_max.is_some() {
+            return None;
+        }
+        Some(machine_memory_bytes()? / MEMORY_PER_SOCKET_BYTES)
+    }
+
     /// Returns the maximum number of connections per listener that have not finished their request head or
     /// their upgrade.
     pub fn handshakes_max(&self) -> usize {
@@ -92,12 +110,22 @@ mod tests {
         assert_eq!(config.keep_alive().as_secs(), 75);
         let limits = config.limits;
         assert_eq!(limits.head_timeout.as_secs(), 10);
-        assert_eq!(limits.sockets_max, None);
+        assert_eq!(limits.socket_slots, None);
         assert_eq!(limits.requests.requests_max, 1024);
         assert_eq!(limits.requests.request_bytes_max, 4_194_304);
         assert_eq!(limits.requests.reply_bytes_max, 65_536);
         assert_eq!(limits.ack_window_ids, 10_000);
         assert_eq!(limits.groups_per_session_max, 10_000);
+    }
+
+    #[test]
+    fn memory_limits_the_sockets_unless_a_setting_or_the_open_files_do() {
+        let by_memory = machine_memory_bytes().map(|bytes| bytes / 32_768);
+        assert_eq!(Config::default().descriptors_max(None), by_memory);
+        assert_eq!(Config::default().descriptors_max(Some(64)), Some(64));
+        let raised = read("sockets_max = 100000000");
+        assert_eq!(raised.descriptors_max(Some(u64::MAX)), Some(100_000_000));
+        assert_eq!(raised.descriptors_max(Some(1024)), Some(1024));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use oncewire_protocol::wire::NameError;
 
 use super::secrets::redacted;
-use super::{AdminKeyError, ClusterConfigError, IdentityConfigError, Listener};
+use super::{AdminKeyError, BadPath, ClusterConfigError, IdentityConfigError, Listener};
 
 /// The reason a configuration was refused. The message names the key at fault, if there is one.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +38,30 @@ pub enum ConfigError {
         line: usize,
         /// A description of the problem, preceded by the key at fault if there is one.
         message: String,
+    },
+    /// An environment variable has a value that can't be parsed, or names a setting that only the file can have.
+    #[error("{name}: {problem}")]
+    Variable {
+        /// The variable's name.
+        name: String,
+        /// A description of the problem.
+        problem: String,
+    },
+    /// Another error, about keys that environment variables set.
+    #[error("{error} (the environment sets {names})")]
+    WithVariables {
+        /// The variables' names, separated by commas.
+        names: String,
+        /// The error.
+        error: Box<Self>,
+    },
+    /// A path was probably not meant literally.
+    #[error("{key}: {problem}")]
+    Path {
+        /// The key.
+        key: &'static str,
+        /// What is wrong with the path.
+        problem: BadPath,
     },
     /// A secret cannot be read from the file or environment variable that its key refers to.
     #[error("{key}: {problem}")]
@@ -94,19 +118,16 @@ pub enum ConfigError {
          such as https://chat.example.com/prefix"
     )]
     BadPublicUrl,
-    /// The configured history could need more memory than is set aside for history.
+    /// A hub's history may be larger than the memory for the history of all hubs.
     #[error(
-        "history_bytes_max allows {needed_bytes} bytes of history in all hubs, but the limit is \
-         {bytes_max}, half of message_memory_bytes_max: {remedy}"
+        "history_bytes_max is {needed_bytes}, but the history of all hubs gets only {bytes_max} bytes, half of \
+         message_memory_bytes_max: lower it, or raise message_memory_bytes_max"
     )]
     HistoryMemory {
-        /// The memory needed if each hub's history reaches `history_bytes_max`, in bytes. All hubs that use
-        /// the top-level history settings are counted as a single hub, because their number is unknown.
+        /// The highest `history_bytes_max`.
         needed_bytes: u64,
         /// The memory that history may use, in bytes.
         bytes_max: u64,
-        /// A change of the configuration with which the history fits.
-        remedy: String,
     },
     /// A secret is one of the publicly known keys of `oncewire dev`, and other machines may reach the gateway.
     #[error(

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::hub::{FingerprintLimits, HubConfig};
-use oncewire_protocol::session::RequestLimits;
+use oncewire_core::hub::{FingerprintLimits, HubConfig};
+use oncewire_core::session::RequestLimits;
 
 /// The fixed limits. Users can't change them, but tests that run a gateway in their own process can.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,8 +14,8 @@ pub struct Limits {
     pub head_timeout: Duration,
     /// The time for which an idle HTTP connection stays open if there are no trusted proxies.
     pub keep_alive: Duration,
-    /// Replaces the descriptors for sockets that are derived from the limit on open files.
-    pub sockets_max: Option<usize>,
+    /// Replaces the number of slots for WebSockets and Server-Sent Events, which is derived from `Config::descriptors_max`.
+    pub socket_slots: Option<usize>,
     /// The limits on a socket's pending requests and replies.
     pub requests: RequestLimits,
     /// The number of entries for a session's executed ack ids. It must be at least `requests.requests_max`,
@@ -38,7 +38,7 @@ impl Default for Limits {
             handshakes_max: None,
             head_timeout: Duration::from_secs(10),
             keep_alive: Duration::from_secs(75),
-            sockets_max: None,
+            socket_slots: None,
             requests: hub.requests,
             ack_window_ids: hub.ack_window_ids,
             fingerprints: hub.fingerprints,
@@ -54,15 +54,16 @@ impl Default for Limits {
 pub struct ConnectTimes {
     /// The duration from which a call is slow. Only slow calls and timeouts can be signs of overload.
     pub slow_call: Duration,
-    /// The time without any answer after which the handler gets probes. A slow handler must not get them.
-    pub silence: Duration,
+    /// The time after which a call counts as hanging, if no turn has come free or a call that began this much later has
+    /// succeeded.
+    pub stall: Duration,
 }
 
 impl Default for ConnectTimes {
     fn default() -> Self {
         Self {
             slow_call: Duration::from_secs(3),
-            silence: Duration::from_secs(10),
+            stall: Duration::from_secs(3),
         }
     }
 }

@@ -30,16 +30,16 @@ pub use error::ConfigError;
 pub use flat::FlatConfig;
 pub use keys::{
     BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, DEMO_GUARD_HUBS, DEMO_HUB,
-    DEMO_HUBS, Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError, History,
-    HubOverrides, HubSettings, Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc, Presence,
-    PresenceEvent, RETRY_GUARD_FLAG_SECONDS, Store, SystemEvent, TokenUse, UserEventPattern,
-    describe_rule_changes, machine_memory_bytes,
+    DEMO_HUBS, DEMO_SMALL_HUB, Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError,
+    History, HubOverrides, HubSettings, Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc,
+    Presence, PresenceEvent, RETRY_GUARD_FLAG_SECONDS, Store, SystemEvent, TokenUse,
+    UserEventPattern, describe_rule_changes, machine_memory_bytes,
 };
 pub use limits::{ConnectTimes, Limits, RequestIdWindow};
 pub use listeners::{Listener, Scheme};
 pub use load::{
-    DefaultArgs, DevMode, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
-    variable_advice,
+    DefaultArgs, DevMode, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, Variables,
+    parse_secret,
 };
 pub use secrets::{
     BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var,
@@ -50,9 +50,9 @@ pub use validate::{
     DEVELOPMENT_KEY, IdentityConfigError,
 };
 pub use values::{
-    AddressRange, AllowedOrigin, BadAddressRange, BadListenAddress, BadOrigin, BadPublicUrl,
-    BadUrlTemplate, EventUrl, UrlTemplate, is_loopback, parse_listen_address, parse_public_url,
-    reachable_ip,
+    AddressRange, AllowedOrigin, BadAddressRange, BadListenAddress, BadOrigin, BadPath,
+    BadPublicUrl, BadUrlTemplate, EventUrl, UrlTemplate, check_path, is_loopback,
+    parse_listen_address, parse_public_url, reachable_ip,
 };
 pub use warnings::ConfigWarning;
 

@@ -199,6 +199,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         data_dir = "/file"
         "#;
     let overrides = Overrides {
+        variables: Variables::default(),
         listen: Some("127.0.0.1:2".parse().unwrap()),
         admin_listen: Some("127.0.0.1:5".parse().unwrap()),
         admin_key: Some(Secret::new("an-admin-key-of-thirty-two-bytes")),

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use oncewire_protocol::hub::MESSAGE_ID_BYTES;
-use oncewire_protocol::log::MessageIdRules;
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::hub::MESSAGE_ID_BYTES;
+use oncewire_core::log::MessageIdRules;
+use oncewire_core::session::MemoryBudget;
 
 use super::keys::hub_key;
 use super::{
@@ -68,16 +68,9 @@ pub enum ConfigWarning {
         /// The memory that ids may use, in bytes.
         bytes_max: usize,
     },
-    /// The top-level `[[history]]` sections give history to every hub that has no rules of its own. If as many hubs
-    /// are created as `hubs_max` allows, their history can outgrow the memory that is set aside for it.
-    #[error(
-        "[[history]] lets every hub use history_bytes_max, which together can exceed half of \
-         message_memory_bytes_max: lower history_bytes_max or hubs_max, or move the rules to [[hubs.\"name\".history]]"
-    )]
-    HistoryInEveryHub,
     /// The demo page is on, and gives access tokens to anyone who can reach it.
     #[error(
-        "demo is on: anyone who can reach this gateway gets access tokens for the demo's three hubs, and can disrupt their sockets"
+        "demo is on: anyone who can reach this gateway gets access tokens for the demo's hubs, and can disrupt their sockets"
     )]
     DemoEnabled,
     /// `durability` is `sync` or `os`, which has no effect with the memory store.
@@ -115,14 +108,6 @@ impl Config {
         let mut warnings = Vec::new();
         if self.demo {
             warnings.push(ConfigWarning::DemoEnabled);
-        }
-        // The number of hubs that may exist in addition to those with their own history settings.
-        let other_hubs = match self.hubs_max {
-            Some(hubs_max) => hubs_max.saturating_sub(self.hubs_with_own_history().len()) as u64,
-            None => u64::MAX,
-        };
-        if self.history_memory_bytes(other_hubs) > self.history_memory_bytes_max() {
-            warnings.push(ConfigWarning::HistoryInEveryHub);
         }
         if self.has_unused_tls_listen() {
             warnings.push(ConfigWarning::HttpsWithoutCertificate);

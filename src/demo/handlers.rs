@@ -16,7 +16,7 @@ use super::error::DemoError;
 use super::site::BaseUrl;
 use super::{Demo, HUB, STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
 use crate::auth::{ClientGrant, SignError, is_valid_user};
-use crate::config::{DEMO_GUARD_HUBS, Durability, Store};
+use crate::config::{DEMO_GUARD_HUBS, DEMO_SMALL_HUB, Durability, Store};
 use crate::edge::Fault;
 use crate::engine;
 use crate::telemetry;
@@ -33,12 +33,15 @@ const GROUP_ROLES: [&str; 2] = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGro
 pub(super) struct NegotiateRequest {
     /// The user id to put in the access token.
     user: String,
-    /// Selects one of the demo's three hubs:
+    /// Selects the hub:
     ///
     /// * `Some(true)`: the hub whose retry guard is on.
     /// * `Some(false)`: the hub whose retry guard is off.
     /// * `None`: the chat hub.
     retry_guard: Option<bool>,
+    /// If true, selects the hub with small limits instead.
+    #[serde(default)]
+    small: bool,
 }
 
 /// The response body of `POST /demo/negotiate`.
@@ -49,24 +52,39 @@ struct NegotiateResponse {
     url: String,
     hub: &'static str,
     user_id: String,
+    /// The hub's setting `outbox_messages_max`.
+    outbox_messages_max: usize,
+    /// The hub's setting `session_retention_seconds`.
+    retention_seconds: u64,
 }
 
 /// `POST /demo/negotiate`: returns a URL with which the page can open a session in one of its hubs.
 pub(super) async fn negotiate(
     State(demo): State<Arc<Demo>>,
     Extension(BaseUrl(base)): Extension<BaseUrl>,
-    JsonBody(NegotiateRequest { user, retry_guard }): JsonBody<NegotiateRequest>,
+    JsonBody(NegotiateRequest {
+        user,
+        retry_guard,
+        small,
+    }): JsonBody<NegotiateRequest>,
 ) -> Result<Response, DemoError> {
     if user.is_empty() || !is_valid_user(&user) || user.len() > USER_BYTES_MAX {
         return Err(DemoError::BadUser);
     }
-    let hub = retry_guard.map_or(HUB, |is_on| DEMO_GUARD_HUBS[usize::from(is_on)]);
+    let hub = match retry_guard {
+        _ if small => DEMO_SMALL_HUB,
+        Some(is_on) => DEMO_GUARD_HUBS[usize::from(is_on)],
+        None => HUB,
+    };
+    let settings = demo.config.hub(hub);
     let roles = GROUP_ROLES.map(str::to_owned);
     let url = client_url(&demo, &base, hub, &user, &roles).map_err(|_| DemoError::SigningFailed)?;
     Ok(json_response(NegotiateResponse {
         url: url.into(),
         hub,
         user_id: user,
+        outbox_messages_max: settings.outbox_messages_max,
+        retention_seconds: settings.session_retention_seconds,
     }))
 }
 

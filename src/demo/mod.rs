@@ -8,6 +8,7 @@ mod body;
 mod error;
 mod handlers;
 mod links;
+mod outbox;
 mod page;
 mod queues;
 mod site;
@@ -20,12 +21,13 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router, middleware};
-use oncewire_protocol::log::BootId;
+use oncewire_core::log::BootId;
 
 pub use self::queues::Queues;
 use crate::auth::AccessKeys;
 use crate::config::{Config, DEMO_HUB};
 use crate::edge::FaultInjector;
+use crate::engine::Engine;
 
 /// The hub for the page's chat and its fault injection experiments.
 pub const HUB: &str = DEMO_HUB;
@@ -57,6 +59,8 @@ pub struct Demo {
     pub is_supervised: bool,
     /// The fault injector for the sockets of [`DEMO_HUBS`](crate::config::DEMO_HUBS).
     pub faults: Arc<FaultInjector>,
+    /// The engine, which has the demo's hubs.
+    pub engine: Engine,
     /// The subscriptions of the page's workers.
     pub queues: Queues,
 }
@@ -72,6 +76,7 @@ pub fn router(demo: Demo) -> Router {
         .route("/demo/negotiate", post(handlers::negotiate))
         .route("/demo/queue", post(handlers::queue))
         .route("/demo/status", get(handlers::status))
+        .route("/demo/outbox", get(outbox::show))
         .route("/demo/links", get(links::show))
         .route("/demo/faults/cut", post(handlers::cut))
         .route("/demo/faults/stall", post(handlers::stall))

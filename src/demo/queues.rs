@@ -1,8 +1,8 @@
 //! The subscriptions on which the page's workers answer a question. Each question gets its own, under a random
 //! name, so that the workers of one visitor never get the job of another.
 
-use oncewire_protocol::log::{SubscriptionSettings, SubscriptionStart};
-use oncewire_protocol::session::Principal;
+use oncewire_core::log::{SubscriptionSettings, SubscriptionStart};
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::{HubName, SubscriptionName};
 use tokio::sync::Mutex;
 

@@ -21,8 +21,9 @@
 //! accepts more data, so a slow socket only makes its own outbox grow, up to the outbox's size limit.
 //!
 //! A reader of Server-Sent Events passes steps 1 to 3 too, and counts as a socket. `sse` writes its response.
+//! `write_size` limits what `tls` and `sse` hold for clients that don't read.
 //!
-//! Imports between the submodules run one way. `tests/architecture.rs` has their order.
+//! Imports between the submodules run one way. `tests/lint/architecture/mod.rs` has their order.
 //!
 //! # Terms
 //!
@@ -45,6 +46,7 @@ mod sse;
 mod tls;
 mod unsupported;
 mod upgrade;
+mod write_size;
 
 use std::io;
 use std::os::fd::AsFd;
@@ -233,7 +235,7 @@ pub async fn serve_during_startup(
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
-    use oncewire_protocol::log::BootId;
+    use oncewire_core::log::BootId;
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpStream;
     use tokio::sync::oneshot;

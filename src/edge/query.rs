@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::str::FromStr;
 
-use oncewire_protocol::hub::ResumeOptions;
-use oncewire_protocol::log::{Rewind, RewindError};
+use oncewire_core::hub::ResumeOptions;
+use oncewire_core::log::{Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
 use xxhash_rust::xxh3::xxh3_64;

@@ -10,13 +10,15 @@ use axum::http::header::{
 };
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::RewindError;
-use oncewire_protocol::wire::{ConnectionId, HubName};
+use oncewire_core::hub::RefusedRequest;
+use oncewire_core::log::RewindError;
+use oncewire_protocol::wire::{AckError, Close, ConnectionId, ErrorName, HubName, UserId};
 
 use super::unsupported::UnsupportedProtocol;
 use crate::auth::{TokenError, TokenRefusalReporter};
 use crate::engine::{
-    ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS, clock_hint,
+    ConnectError, Engine, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS,
+    clock_hint,
 };
 use crate::telemetry::{
     Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal,
@@ -72,7 +74,7 @@ pub(super) enum UpgradeError {
     ForbiddenGroup,
     #[error(
         "a group to watch has no presence rule: add a [[hubs.\"NAME\".presence]] section \
-         whose groups match it to the gateway's configuration"
+         whose groups match it to the gateway's configuration. If you have, `oncewire rules apply --dry-run` shows why the change waits"
     )]
     NoPresenceRule,
     #[error("Last-Event-ID or lastEventId is not the id of an event")]
@@ -96,6 +98,25 @@ pub(super) enum UpgradeError {
 }
 
 impl UpgradeError {
+    /// Returns true if this error is about a token whose signature has been verified.
+    pub(super) fn has_good_signature(&self) -> bool {
+        match self {
+            Self::BadToken(error) => error.has_good_signature(),
+            _ => *self == Self::BadGroup,
+        }
+    }
+
+    /// Returns the error in the form that the list of refusals has.
+    fn to_ack_error(&self) -> AckError {
+        let status = self.status();
+        let name = match status {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ErrorName::Forbidden,
+            _ if status.is_server_error() => ErrorName::InternalServerError,
+            _ => ErrorName::BadRequest,
+        };
+        AckError::new(name, format!("HTTP {}: {self}", status.as_u16()))
+    }
+
     pub(super) fn status(&self) -> StatusCode {
         match *self {
             Self::NotAnUpgrade
@@ -181,12 +202,14 @@ impl From<HubUnavailable> for UpgradeError {
     }
 }
 
-/// The hub name, client address and origin of an upgrade request, for logging.
+/// What a refusal of an upgrade request is logged and listed with.
 pub(super) struct RequestInfo {
     /// The hub name as the client gave it, truncated.
     pub hub: String,
     /// The client's address. Behind a trusted proxy, it is the address that the proxy reports.
     pub peer: Option<SocketAddr>,
+    /// The client's user, once a good signature has shown it.
+    pub user: Option<UserId>,
     /// The `Origin` header, as the client sent it.
     origin: Option<HeaderValue>,
 }
@@ -200,6 +223,7 @@ impl RequestInfo {
         Self {
             hub,
             peer: request.extensions().get().map(|ConnectInfo(peer)| *peer),
+            user: None,
             origin: request.headers().get(ORIGIN).cloned(),
         }
     }
@@ -211,7 +235,7 @@ impl RequestInfo {
     }
 }
 
-/// Reports refused upgrades. Each is counted and logged at debug level. These causes also log a throttled
+/// Reports refused upgrades. Each is counted, listed for operators, and logged at debug level. These causes also log a throttled
 /// warning:
 ///
 /// - a limit on sockets, sessions or memory. The engine warns of a limit on hubs;
@@ -222,6 +246,7 @@ impl RequestInfo {
 /// Also reports delayed resumes, dropped `disconnected` events, unknown parameters, and `connect` handlers that choose a
 /// subprotocol that the client did not offer.
 pub struct RefusalReporter {
+    engine: Engine,
     counters: Arc<Counters>,
     /// Reports the refusals that are caused by a missing or invalid access token.
     tokens: TokenRefusalReporter,
@@ -238,9 +263,11 @@ pub struct RefusalReporter {
 }
 
 impl RefusalReporter {
-    pub fn new(counters: &Arc<Counters>) -> Self {
+    pub fn new(engine: &Engine) -> Self {
+        let counters = engine.counters();
         let throttle = |description| LogThrottle::new(description, "");
         Self {
+            engine: engine.clone(),
             counters: Arc::clone(counters),
             tokens: TokenRefusalReporter::new("clients", Arc::clone(counters)),
             connections_max_throttle: throttle("refusing clients at the socket limit"),
@@ -269,6 +296,7 @@ impl RefusalReporter {
         let now = Instant::now();
         tracing::debug!(hub, peer = peer.map(tracing::field::display), status, reason = %refusal, "upgrade refused");
         self.counters.upgrades_refused.inc(metric_label(refusal));
+        self.list(request_info, "", "connect", &refusal.to_ack_error());
         match refusal {
             UpgradeError::NoToken => self.tokens.report(None, &hub.escape_debug()),
             UpgradeError::BadToken(error) => self.tokens.report(Some(error), &hub.escape_debug()),
@@ -286,7 +314,10 @@ impl RefusalReporter {
                 );
             }
             UpgradeError::SocketLimit if self.connections_max_throttle.should_log(now) => {
-                tracing::warn!("refusing clients: the open file limit (ulimit -n) is reached");
+                tracing::warn!(
+                    "refusing clients: sockets_max (by default set by the memory) or the open file limit \
+                     (ulimit -n) is reached"
+                );
             }
             UpgradeError::AtCapacity if self.at_capacity_throttle.should_log(now) => {
                 tracing::warn!(
@@ -296,6 +327,27 @@ impl RefusalReporter {
             }
             _ => {}
         }
+    }
+
+    /// Lists a resume of the session `id` that is closed with `close`, because the session needs another access token.
+    pub(super) fn list_refused_renewal(
+        &self,
+        id: &ConnectionId,
+        close: Close,
+        request_info: &RequestInfo,
+    ) {
+        let error = AckError::new(ErrorName::Forbidden, close.reason);
+        self.list(request_info, id.as_str(), "resume", &error);
+    }
+
+    /// Lists a refusal for operators, unless its hub's name is invalid. See [`RefusedRequest::of_connection`].
+    fn list(&self, request_info: &RequestInfo, id: &str, request: &'static str, error: &AckError) {
+        let Ok(hub) = HubName::new(&request_info.hub) else {
+            return;
+        };
+        let client = (id, request_info.user.as_ref().map(UserId::as_str));
+        let refused = RefusedRequest::of_connection(self.engine.now(), client, request, error);
+        self.engine.report_refused_connection(&hub, &refused);
     }
 
     /// Logs and counts a `disconnected` event that was dropped because too many are in flight. The event was

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use oncewire_protocol::log::AddressTag;
-use oncewire_protocol::session::{Account, Pool, Principal};
+use oncewire_core::log::AddressTag;
+use oncewire_core::session::{Account, Pool, Principal};
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -63,7 +63,7 @@ pub(super) struct Shared {
 impl Shared {
     pub fn new(edge: Edge, admission: Arc<Admission>) -> Arc<Self> {
         let engine = edge.engine.clone();
-        let budget = match edge.config.limits.sockets_max {
+        let budget = match edge.config.limits.socket_slots {
             Some(count) => Some(SocketBudget::for_sockets(count)),
             None => admission.socket_budget(move || {
                 engine.hub_descriptors() + engine.event_handlers().descriptors()
@@ -88,7 +88,7 @@ impl Shared {
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
             disconnect_events: Pool::new(DISCONNECT_EVENTS_MAX),
             delayed_sessions: KeyedSemaphore::new(1, usize::MAX),
-            refusals: RefusalReporter::new(counters),
+            refusals: RefusalReporter::new(&edge.engine),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),
             edge,

@@ -1,13 +1,13 @@
 //! Runs the delivery audit, on request and once a minute. The audit checks that every message owed to a
-//! session or a subscription is accounted for. The protocol crate keeps the counts as it folds the log. Every
+//! session or a subscription is accounted for. The core keeps the counts as it folds the log. Every
 //! gateway of a cluster folds all of a hub's sessions, so each can audit the whole hub by itself.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{BacklogRead, Hub, SubscriptionStatus};
-use oncewire_protocol::log::{DeliveryCounts, Loss, MessageRef};
+use oncewire_core::hub::{BacklogRead, Hub, SubscriptionStatus};
+use oncewire_core::log::{DeliveryCounts, Loss, MessageRef};
 use oncewire_protocol::wire::{ConnectionId, HubName, SubscriptionName};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use tokio::time::{Instant, sleep, timeout};

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{BacklogRead, Hub, ListError, Listing, MessageList};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{BacklogRead, Hub, ListError, Listing, MessageList};
+use oncewire_core::log::{
     Body, IdempotencyKey, MessageKey, MessageRef, MessageState, Offset, PurgeTarget, Replayed,
     SubscriptionError, SubscriptionRecord,
 };
@@ -27,6 +27,8 @@ pub enum Purge {
     Lost,
     /// The waiting messages of this group. Only the held ones are dropped at once, and are counted.
     Group(GroupName),
+    /// The dead letters that have one of these keys.
+    DeadLetters(BTreeSet<MessageKey>),
 }
 
 impl Purge {
@@ -100,16 +102,9 @@ impl HubHandle {
         }
         let status = self.subscription(name).await?;
         let subscription = status.ok_or(SubscriptionError::NotFound)?.created;
-        let applied = self.query(Hub::applied_offset).await?;
-        let before = Offset(applied.map_or(0, |offset| offset.0 + 1));
         let keys = keys.map(Arc::new);
-        let mut total = 0;
-        let mut next = Some(MessageRef::default());
-        while let Some(from) = next {
-            let (count, after) = self.replay_step(name, from, before, keys.clone()).await?;
-            total += count;
-            next = after;
-        }
+        let to_action = |list: &MessageList| list.to_replay(keys.as_deref());
+        let total = self.take_dead(name, keys.as_ref(), to_action).await?;
         let empty_replay = SubscriptionRecord::Replayed(Box::new(Replayed {
             subscription,
             messages: Vec::new(),
@@ -135,9 +130,27 @@ impl HubHandle {
             Purge::State(state) => PurgeTarget::State(state),
             Purge::Group(group) => PurgeTarget::Group(group),
             Purge::Lost => return self.purge_lost(name, request).await,
+            Purge::DeadLetters(keys) => return self.purge_dead(name, keys, request).await,
         };
         let action = Action::purge(name.clone(), target);
         Ok(self.execute_counted(action, request).await?)
+    }
+
+    async fn purge_dead(
+        &self,
+        name: &SubscriptionName,
+        keys: BTreeSet<MessageKey>,
+        request: Option<IdempotencyKey>,
+    ) -> Result<Option<u64>, BacklogError> {
+        if self.is_executed(request).await? {
+            return Ok(None);
+        }
+        let keys = Arc::new(keys);
+        let to_action = |list: &MessageList| list.to_purge(name, &keys);
+        let total = self.take_dead(name, Some(&keys), to_action).await?;
+        let no_op = Action::purge(name.clone(), PurgeTarget::Lost(Vec::new()));
+        self.remember(request, no_op).await?;
+        Ok(Some(total))
     }
 
     async fn purge_lost(
@@ -191,32 +204,43 @@ impl HubHandle {
         Err(CommandError::Unavailable.into())
     }
 
-    /// Replays as many dead letters as fit into one record. Returns their number, and the place at which the
-    /// next step starts.
-    async fn replay_step(
+    /// Lists the dead letters that may have one of `keys`, or all, as many at a time as fit into one record. Executes the
+    /// action that `to_action` makes of each list. Returns the number of messages that the actions have taken.
+    async fn take_dead(
         &self,
         name: &SubscriptionName,
-        from: MessageRef,
-        before: Offset,
-        keys: Option<Arc<BTreeSet<MessageKey>>>,
-    ) -> Result<(u64, Option<MessageRef>), BacklogError> {
-        for _ in 0..STEP_ATTEMPTS_MAX {
+        keys: Option<&Arc<BTreeSet<MessageKey>>>,
+        to_action: impl Fn(&MessageList) -> Option<Action>,
+    ) -> Result<u64, BacklogError> {
+        let applied = self.query(Hub::applied_offset).await?;
+        let before = Offset(applied.map_or(0, |offset| offset.0 + 1));
+        let mut total = 0;
+        let mut next = Some(MessageRef::default());
+        let mut outdated_count = 0;
+        while let Some(from) = next {
             let name = name.clone();
-            let wanted = keys.clone();
+            let wanted = keys.cloned();
             let plan = move |hub: &Hub| {
                 hub.backlogs()
                     .list_for_replay(&name, from, before, wanted.as_deref())
             };
             let list = self.read_list(plan).await?;
-            let Some(action) = list.to_replay(keys.as_deref()) else {
-                return Ok((0, list.next));
+            let outcome = match to_action(&list) {
+                Some(action) => self.execute_counted(action, None).await,
+                None => Ok(None),
             };
-            match self.execute_counted(action, None).await {
-                Err(CommandError::Outdated) => {}
-                outcome => return Ok((outcome?.unwrap_or(0), list.next)),
+            if let Err(CommandError::Outdated) = outcome {
+                outdated_count += 1;
+                if outdated_count == STEP_ATTEMPTS_MAX {
+                    return Err(CommandError::Unavailable.into());
+                }
+                continue;
             }
+            total += outcome?.unwrap_or(0);
+            outdated_count = 0;
+            next = list.next;
         }
-        Err(CommandError::Unavailable.into())
+        Ok(total)
     }
 
     /// Reads the listing that `plan` returns. Plans it again if the hub has moved its messages meanwhile.

@@ -21,10 +21,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use oncewire_protocol::log::{ClockOffset, HubTime, IssueTime, Time};
+use oncewire_core::log::{ClockOffset, HubTime, IssueTime, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use time::OffsetDateTime;
+use time::macros::format_description;
 use tokio::time::Instant;
 
 /// A warning is logged if a log is ahead of the boot clock by more than this many milliseconds.
@@ -52,12 +53,10 @@ pub fn issue_time() -> IssueTime {
 pub fn format_time(Time(ms): Time) -> String {
     let since_epoch = time::Duration::milliseconds(ms as i64);
     let time = OffsetDateTime::UNIX_EPOCH.saturating_add(since_epoch);
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second, ms) = time.to_hms_milli();
-    format!(
-        "{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z",
-        u8::from(month)
-    )
+    let format =
+        format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
+    // Only a format with a part that a date lacks could fail.
+    time.format(format).unwrap_or_default()
 }
 
 /// Returns a sentence with the current time, for a refusal that the caller's clock may have caused.

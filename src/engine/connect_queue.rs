@@ -1,22 +1,27 @@
 //! Keeps a crowd of clients from overloading an event handler with `connect` calls, for example after an outage.
 //!
-//! A client needs a *turn* to call the handler, and each configured handler has 128 turns. Usually one is free, and the call
-//! begins at once. Otherwise the client waits here, where it costs the handler nothing if it gives up. A call that the handler
-//! has received can't be taken back. While the handler is overloaded, the [`Controller`] lowers the *limit* of 128.
+//! A client needs a *turn* to call the handler, and each configured handler has `connect_calls_max` turns, 128 by default.
+//! Usually one is free, and the call begins at once. Otherwise the client waits here, where it costs the handler nothing if it
+//! gives up. A call that the handler has received can't be taken back. While the handler is overloaded, the [`Controller`]
+//! lowers the *limit* on the turns. A call keeps its turn until it ends, even if its client has left.
 //!
 //! A free turn goes to the hub with the fewest calls, as in fair queuing. Within a hub, renewals go first, then the account
-//! with the fewest calls, and then the newest client, because the oldest is always about to give up.
+//! with the fewest calls, and then the newest client, because the oldest is always about to give up. An account whose last call
+//! has timed out goes last, because its next call is likely to hang too.
 //!
-//! Slow or hanging calls can hold all turns. So there are two ways to get a turn beyond the limit:
+//! A call is *overtaken* once a call that began 3 s later has been useful. It hangs for a reason of its own, and not in the
+//! handler's backlog, so it gives up its turn. In case it does wait in a backlog, such as that of a database behind a cache, at
+//! most 128 overtaken calls whose clients are still there give up their turns.
 //!
-//! * The *reserve* has up to 64 turns, and keeps a broken hub from locking out the others. Slow calls may mean an overloaded
-//!   handler or a few broken hubs, and only another hub's call can tell which. So the reserve opens while the limit is
+//! Slow or hanging calls can hold all turns, so that none is overtaken. So there are two ways to get a turn beyond the limit:
+//!
+//! * The *reserve* has up to half as many turns again, and keeps a broken hub from locking out the others. Slow calls may mean an
+//!   overloaded handler or a few broken hubs, and only another hub's call can tell which. So the reserve opens while the limit is
 //!   lowered, or a call in flight is 3 s old. As in TCP's slow start, a hub begins with one call, and each answer within 3 s
 //!   earns the hub two more. A slower call earns none. If the reserve's calls are slow too, the reserve shrinks.
 //! * A *probe* is a call that is allowed because no turn has come free for 3 s. An account with few calls may then exceed the
-//!   limit as far as the rule of a [`Pool`] allows. If the handler has answered nothing for 10 s, any waiter may make a probe,
-//!   one every 3 s. Once the handler answers again, the older calls no longer count. Otherwise a handler that has dropped
-//!   its calls would get no new one until they time out.
+//!   limit as far as the rule of a [`Pool`] allows. And if the handler has not answered for those 3 s either, the next waiter
+//!   makes a probe, one every 3 s. A useful probe overtakes the calls that hang.
 
 mod controller;
 
@@ -25,20 +30,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::session::{Account, Charge, HubId, Pool};
+use oncewire_core::session::{Account, Charge, HubId, Pool};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 pub use self::controller::CallOutcome;
-use self::controller::{CALLS_MAX, CALLS_MIN, Controller, EndedCall, Limit};
+use self::controller::{CALLS_MIN, Controller, EndedCall, Limit};
 use crate::config::ConnectTimes;
+use crate::telemetry::GaugeShare;
 
-/// The highest limit on the calls in the reserve.
-const RESERVE_MAX: usize = 64;
-/// The time without a new turn after which the calls in flight count as hanging.
-const STALL: Duration = Duration::from_secs(3);
+/// The most accounts whose timeouts a queue remembers. One more makes it forget them all.
+const TIMED_OUT_MAX: usize = 4096;
 
 /// The calls and the waiting clients of one handler. The caller must limit how many wait.
 pub struct ConnectQueue {
@@ -46,6 +51,8 @@ pub struct ConnectQueue {
     calls: Arc<Pool>,
     /// The metric of the waiting clients, which all queues share.
     waiting: Gauge,
+    /// This queue's part of the metric of the limits.
+    limit_share: Mutex<GaugeShare>,
     times: ConnectTimes,
     state: Mutex<State>,
 }
@@ -57,10 +64,14 @@ struct State {
     ranking: BTreeMap<HubRank, HubId>,
     /// The hubs of `ranking` that may use the reserve, because they have fewer calls than their `window`.
     reserve_ranking: BTreeMap<HubRank, HubId>,
+    /// The accounts whose last call has timed out.
+    timed_out: BTreeSet<Account>,
     /// The arrival number of the newest client.
     last_number: u64,
-    /// The calls that count towards the limit, apart from those in `reserve`, each with the time of its turn.
-    regular: BTreeMap<Ticket, Instant>,
+    /// The calls that count towards the limit, apart from those in `reserve`.
+    regular: BTreeMap<Ticket, Call>,
+    /// The overtaken calls that have given up their turns, until their clients leave.
+    overtaken: BTreeMap<Ticket, Call>,
     /// The calls of the reserve. They count towards the reserve's size, and also towards the limit.
     reserve: BTreeSet<Ticket>,
     /// The size of the reserve. Its slow calls lower it, and its quick and useful calls raise it.
@@ -68,9 +79,21 @@ struct State {
     controller: Controller,
     /// The time at which a waiter last got a turn within the limit.
     last_turn_at: Instant,
-    /// The time of the handler's last answer, or of the first call if the queue has been idle since.
-    last_answer_at: Instant,
-    last_probe_at: Instant,
+    /// The time of the handler's last answer, or of the last probe for lack of one.
+    quiet_since: Instant,
+}
+
+struct Call {
+    granted_at: Instant,
+    /// Set once the call has begun.
+    client_left: Option<CancellationToken>,
+}
+
+impl Call {
+    fn has_client_left(&self) -> bool {
+        let left = self.client_left.as_ref();
+        left.is_some_and(CancellationToken::is_cancelled)
+    }
 }
 
 struct HubState {
@@ -96,6 +119,8 @@ pub enum ConnectKind {
     Renewal,
     /// A new session.
     NewSession,
+    /// Either of these, for an account whose last call has timed out. The queue sets this kind by itself.
+    AfterTimeout,
 }
 
 /// A waiter's place within its account: its kind, and the number of its arrival.
@@ -133,19 +158,20 @@ impl HubState {
 }
 
 impl State {
-    fn idle() -> Self {
+    fn idle(calls_max: usize) -> Self {
         Self {
             hubs: BTreeMap::new(),
             ranking: BTreeMap::new(),
             reserve_ranking: BTreeMap::new(),
+            timed_out: BTreeSet::new(),
             last_number: 0,
             regular: BTreeMap::new(),
+            overtaken: BTreeMap::new(),
             reserve: BTreeSet::new(),
-            reserve_limit: Limit::new(RESERVE_MAX),
-            controller: Controller::new(),
+            reserve_limit: Limit::new(CALLS_MIN.max(calls_max / 2)),
+            controller: Controller::new(calls_max),
             last_turn_at: Instant::now(),
-            last_answer_at: Instant::now(),
-            last_probe_at: Instant::now(),
+            quiet_since: Instant::now(),
         }
     }
 
@@ -170,6 +196,11 @@ impl State {
         if self.counted() >= self.limit() && self.regular.len() >= CALLS_MIN {
             return None;
         }
+        self.next_waiter()
+    }
+
+    /// Returns the waiter that is first in line.
+    fn next_waiter(&self) -> Option<(Account, Ticket)> {
         let (_, hub) = self.ranking.first_key_value()?;
         self.hubs.get(hub)?.next_waiter(self.limit())
     }
@@ -182,41 +213,46 @@ impl State {
             return None;
         }
         // A handler that answers quickly needs no reserve, because its turns soon come free.
-        let is_quick = |granted_at: &Instant| granted_at.elapsed() < slow_call;
-        if self.limit() == CALLS_MAX && self.regular.values().all(is_quick) {
+        let is_quick = |call: &Call| call.granted_at.elapsed() < slow_call;
+        if self.limit() == self.controller.calls_max() && self.regular.values().all(is_quick) {
             return None;
         }
         self.hubs.get(hub)?.next_waiter(self.limit())
     }
 
-    /// Notes that the handler has answered a call. If that ends a `silence`, the older calls no longer count.
-    fn note_answer(&mut self, ticket: Ticket, silence: Duration) {
-        if self.last_answer_at.elapsed() >= silence
-            && let Some(&own_time) = self.regular.get(&ticket)
-        {
-            self.regular.retain(|_, time| *time >= own_time);
-        }
-        self.last_answer_at = Instant::now();
+    /// Frees the turns of the calls that began at least `lead` before a useful call, which began at `useful_start`.
+    fn overtake(&mut self, useful_start: Instant, lead: Duration) {
+        self.overtaken.retain(|_, call| !call.has_client_left());
+        let room = self.controller.calls_max() - self.overtaken.len();
+        let is_overtaken = |call: &Call| useful_start.duration_since(call.granted_at) >= lead;
+        self.regular
+            .retain(|_, call| !(is_overtaken(call) && call.has_client_left()));
+        let overtaken = self.regular.extract_if(.., |_, call| is_overtaken(call));
+        self.overtaken.extend(overtaken.take(room));
     }
 }
 
 impl ConnectQueue {
-    /// Creates an idle queue, which counts its waiters in `waiting`.
-    pub fn new(waiting: Gauge, times: ConnectTimes) -> Arc<Self> {
+    /// Creates an idle queue with `calls_max` turns, at least 4. It adds its waiters to the gauge `waiting`, and its limit to
+    /// the gauge `limit`.
+    pub fn new(calls_max: usize, times: ConnectTimes, waiting: Gauge, limit: &Gauge) -> Arc<Self> {
+        let mut limit_share = GaugeShare::new(limit);
+        limit_share.set(calls_max);
         Arc::new(Self {
-            calls: Pool::new(CALLS_MAX),
+            calls: Pool::new(calls_max),
             waiting,
+            limit_share: Mutex::new(limit_share),
             times,
-            state: Mutex::new(State::idle()),
+            state: Mutex::new(State::idle(calls_max)),
         })
     }
 
     /// Returns a client's turn, for which it may have to wait.
-    pub fn join(self: &Arc<Self>, account: Account, kind: ConnectKind) -> ConnectTurn {
+    pub fn join(self: &Arc<Self>, account: Account, mut kind: ConnectKind) -> ConnectTurn {
         let (grant, mut granted) = oneshot::channel();
         let mut state = self.state.lock();
-        if state.hubs.is_empty() {
-            *state = State::idle();
+        if state.timed_out.contains(&account) {
+            kind = ConnectKind::AfterTimeout;
         }
         state.last_number += 1;
         let ticket = (kind, Reverse(state.last_number));
@@ -280,8 +316,7 @@ impl ConnectQueue {
     fn serve(&self, state: &mut State) {
         while let Some((account, ticket)) = state.next_regular() {
             state.last_turn_at = Instant::now();
-            state.regular.insert(ticket, Instant::now());
-            self.grant(state, account, ticket);
+            self.grant_regular(state, account, ticket);
         }
         while let Some((account, ticket)) = state.next_in_reserve(self.times.slow_call) {
             state.reserve.insert(ticket);
@@ -289,30 +324,34 @@ impl ConnectQueue {
         }
     }
 
-    /// Gives out the turns that the passing of time has allowed: those of the reserve, and a probe for this waiter.
+    /// Gives out the turns that the passing of time has allowed: those of the reserve, and probes. The caller is the waiter
+    /// with this `ticket`.
     fn serve_beyond_limit(&self, account: Account, ticket: Ticket) {
         let state = &mut *self.state.lock();
         self.serve(state);
-        if state.is_waiting(account, ticket) && self.admit_probe(state, account) {
-            state.regular.insert(ticket, Instant::now());
-            self.grant(state, account, ticket);
+        if state.last_turn_at.elapsed() < self.times.stall || !state.is_waiting(account, ticket) {
+            return;
+        }
+        let uncounted = self.calls.used() - state.counted();
+        let capacity = state.limit() + uncounted;
+        if self.calls.admits_within(capacity, account, 1) {
+            self.grant_regular(state, account, ticket);
+        } else if state.quiet_since.elapsed() >= self.times.stall
+            && let Some((account, ticket)) = state.next_waiter()
+        {
+            state.quiet_since = Instant::now();
+            self.grant_regular(state, account, ticket);
         }
     }
 
-    /// Returns true if the calls hang, and a waiter of `account` may make a probe beyond the limit.
-    fn admit_probe(&self, state: &mut State, account: Account) -> bool {
-        if state.last_turn_at.elapsed() < STALL {
-            return false;
-        }
-        if self.calls.admits_within(state.limit(), account, 1) {
-            return true;
-        }
-        let is_silent = state.last_answer_at.elapsed() >= self.times.silence;
-        if !is_silent || state.last_probe_at.elapsed() < STALL {
-            return false;
-        }
-        state.last_probe_at = Instant::now();
-        true
+    /// Turns a waiter into a call that is not from the reserve.
+    fn grant_regular(&self, state: &mut State, account: Account, ticket: Ticket) {
+        let call = Call {
+            granted_at: Instant::now(),
+            client_left: None,
+        };
+        state.regular.insert(ticket, call);
+        self.grant(state, account, ticket);
     }
 
     /// Turns a waiter into a call.
@@ -352,12 +391,20 @@ impl ConnectTurn {
     pub async fn wait(&mut self) {
         while let Some(granted) = &mut self.granted {
             self.queue.serve_beyond_limit(self.account, self.ticket);
-            if timeout(STALL, granted).await.is_ok() {
+            if timeout(self.queue.times.stall, granted).await.is_ok() {
                 self.granted = None;
             }
         }
         self.memory = None;
         self.started_at = Instant::now();
+    }
+
+    /// Lets the queue see when the client of this call leaves, which cancels `client_left`.
+    pub fn watch_client(&self, client_left: &CancellationToken) {
+        let mut state = self.queue.state.lock();
+        if let Some(call) = state.regular.get_mut(&self.ticket) {
+            call.client_left = Some(client_left.clone());
+        }
     }
 
     /// Ends a call that has failed, and waits for `delay` and then for a new turn. Others use the turn meanwhile.
@@ -383,8 +430,17 @@ impl ConnectTurn {
             is_slow: outcome == CallOutcome::TimedOut || duration >= times.slow_call,
         };
         let mut state = self.queue.state.lock();
-        if outcome != CallOutcome::TimedOut {
-            state.note_answer(self.ticket, times.silence);
+        if outcome == CallOutcome::TimedOut {
+            if state.timed_out.len() >= TIMED_OUT_MAX {
+                state.timed_out.clear();
+            }
+            state.timed_out.insert(self.account);
+        } else {
+            state.timed_out.remove(&self.account);
+            state.quiet_since = Instant::now();
+        }
+        if outcome == CallOutcome::Useful && !state.reserve.contains(&self.ticket) {
+            state.overtake(self.started_at, times.stall);
         }
         // A quick failure says nothing about the handler's load.
         if outcome == CallOutcome::InVain && !call.is_slow {
@@ -415,8 +471,13 @@ impl Drop for ConnectTurn {
             }
         });
         state.regular.remove(&self.ticket);
+        state.overtaken.remove(&self.ticket);
         state.reserve.remove(&self.ticket);
+        if state.hubs.is_empty() {
+            *state = State::idle(state.controller.calls_max());
+        }
         queue.serve(&mut state);
+        queue.limit_share.lock().set(state.limit());
     }
 }
 

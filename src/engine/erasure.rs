@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use oncewire_protocol::hub::{Hub, may_have_content};
-use oncewire_protocol::log::{Offset, Time};
+use oncewire_core::hub::{Hub, may_have_content};
+use oncewire_core::log::{Offset, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::time::{sleep, timeout};
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
-use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
-use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, PresenceNotification};
-use oncewire_protocol::session::{Account, Charge, Pool, Principal};
+use oncewire_core::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
+use oncewire_core::log::{Disconnected, EventSubject, HandlerState, PresenceNotification};
+use oncewire_core::session::{Account, Charge, Pool, Principal};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -1,7 +1,7 @@
 //! Fatal errors that end the process: store failures, failures of a hub's task, and the loss of cluster
 //! membership.
 
-use oncewire_protocol::log::{FailureCertainty, NodeName};
+use oncewire_core::log::{FailureCertainty, NodeName};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 

@@ -1,8 +1,8 @@
 //! Reads pages of a group's old messages. [`PageReader`] decides what to read, and this module fetches the
 //! records from the log, in the caller's task.
 
-use oncewire_protocol::hub::{HistoryPage, Hub, PageError, PageReader, PageStart};
-use oncewire_protocol::log::{Offset, Record};
+use oncewire_core::hub::{HistoryPage, Hub, PageError, PageReader, PageStart};
+use oncewire_core::log::{Offset, Record};
 use oncewire_protocol::wire::GroupName;
 
 use super::scanner::{ScanError, ScanPermit};

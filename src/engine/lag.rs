@@ -10,7 +10,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::FutureExt;
-use oncewire_protocol::cluster::{LAG_MS_MAX, LAG_SAMPLE_INTERVAL_MS, LagState};
+use oncewire_core::cluster::{LAG_MS_MAX, LAG_SAMPLE_INTERVAL_MS, LagState};
 
 use super::Engine;
 

@@ -1,8 +1,8 @@
 //! Runs hubs: appends the records they propose, feeds them the log, fires their timers and wakes socket
 //! writers.
 //!
-//! Each hub is owned by one task. The protocol crate's
-//! [`HubDriver`](oncewire_protocol::driver::HubDriver) decides what happens and in which order, and the
+//! Each hub is owned by one task. The core's
+//! [`HubDriver`](oncewire_core::driver::HubDriver) decides what happens and in which order, and the
 //! task provides I/O and timers. Other tasks reach a hub through its inbox. The only session state that is
 //! shared with them is the outbox, which the socket's writer reads from.
 //!
@@ -31,6 +31,7 @@ mod clock;
 mod cluster;
 mod compactor;
 mod connect_queue;
+mod deletions;
 mod erasure;
 mod erasure_requests;
 mod event_handlers;
@@ -68,7 +69,7 @@ pub use hubs::{
     restore,
 };
 pub use keyed_semaphore::{KeyedPermit, KeyedSemaphore};
-pub use oncewire_protocol::hub::{
+pub use oncewire_core::hub::{
     Action, CommandError, CommandOutcome, ConnectedEvent, EventError, HandlerResponse,
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, UserEvent,
 };
@@ -87,10 +88,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use oncewire_protocol::cluster::LagDetector;
-use oncewire_protocol::hub::{CheckpointConfig, HashKey, HubConfig, Refusals};
-use oncewire_protocol::log::{BootId, Time};
-use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Pool, is_within_group_limits};
+use oncewire_core::cluster::LagDetector;
+use oncewire_core::hub::{CheckpointConfig, HashKey, HubConfig, Refusals, RefusedRequest};
+use oncewire_core::log::{BootId, Time};
+use oncewire_core::session::{MemoryBudget, OutboxLimits, Pool, is_within_group_limits};
 use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
 
@@ -104,7 +105,7 @@ use erasure_requests::ErasureRequests;
 use fatal::FatalErrors;
 use hubs::{HubRegistry, ReplayLimit};
 use scanner::{ScanCounters, Scanner};
-use stats::{RecentRefusals, RecentSessionEnds};
+use stats::{RecentRefusals, RecentSessionEnds, RefusedConnections};
 use subscriptions::Pulls;
 
 /// The approximate memory use of a session that has no socket, groups or messages.
@@ -178,6 +179,7 @@ pub(crate) struct EngineState {
     /// The sessions that ended most recently, for operators.
     recent_ends: RecentSessionEnds,
     recent_refusals: RecentRefusals,
+    refused_connections: RefusedConnections,
 }
 
 /// The parts of an engine that have defaults.
@@ -260,6 +262,7 @@ impl Engine {
             eviction_throttle: LogThrottle::new("sessions evicted to free memory", ""),
             recent_ends: RecentSessionEnds::default(),
             recent_refusals: RecentRefusals::default(),
+            refused_connections: RefusedConnections::default(),
             hub_limit_throttle: LogThrottle::new("refusing hubs at the hub limit", ""),
             start_failure_throttle: LogThrottle::new("hubs could not be started", ""),
             page_setup_throttle: LogThrottle::new("the storage for pages could not be set up", ""),
@@ -308,9 +311,19 @@ impl Engine {
         self.0.recent_ends.snapshot()
     }
 
-    /// Returns the latest requests of clients that this gateway has refused, by hub.
+    /// Returns the latest connections and requests of clients that this gateway has refused. A hub may have two lists.
     pub fn recent_refusals(&self) -> Vec<(HubName, Refusals)> {
-        self.0.recent_refusals.snapshot()
+        let mut lists = self.0.recent_refusals.snapshot();
+        lists.extend(self.0.refused_connections.snapshot());
+        lists
+    }
+
+    /// Adds a refused connection to [`Self::recent_refusals`], and logs it as a refused request would be.
+    pub fn report_refused_connection(&self, hub: &HubName, refused: &RefusedRequest) {
+        let should_log = self.current_config().get().logs_refusals;
+        let recent = &self.0.recent_refusals;
+        let connections = &self.0.refused_connections;
+        connections.report(hub, refused, recent, should_log);
     }
 
     /// Returns the application's event handlers.
@@ -364,7 +377,7 @@ impl Engine {
     }
 }
 
-/// Returns the part of a hub's configuration that the protocol crate needs.
+/// Returns the part of a hub's configuration that the core needs.
 fn hub_config(config: &Config, name: &HubName) -> HubConfig {
     let hub_config = config.hub(name.as_str());
     let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
@@ -396,6 +409,7 @@ fn hub_config(config: &Config, name: &HubName) -> HubConfig {
         ack_floors_per_second: defaults.ack_floors_per_second,
         retention_after_close_seconds: defaults.retention_after_close_seconds,
         held_messages_max: defaults.held_messages_max,
+        is_rule_change_waiting: defaults.is_rule_change_waiting,
 
         // These depend on the hub's store, so `hubs/launch.rs` replaces them.
         is_log_in_memory: defaults.is_log_in_memory,

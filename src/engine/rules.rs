@@ -9,11 +9,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::hub::{Hub, RulesStatus, WantedRules};
-use oncewire_protocol::log::{Body, MESSAGE_ID_KEY, MessageRecord, Rules, Sent};
+use oncewire_core::hub::{Hub, Input, RulesStatus, WantedRules};
+use oncewire_core::log::{Body, MESSAGE_ID_KEY, MessageRecord, Rules, Sent};
 use oncewire_protocol::wire::HubName;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::deletions::Deletions;
+use super::hubs::DEFERRED_STARTS_MAX;
 use super::{Action, CommandError, CommandTarget, Engine, HubHandle};
 use crate::config::{Config, Durability, LOG_RETENTION_DIVISOR, describe_rule_changes};
 
@@ -54,12 +57,12 @@ pub struct RulesDifference {
 impl RulesDifference {
     /// Compares a hub's `rules` with the `wanted` ones. Returns `None` if they are equal, or if nothing
     /// prevents the change.
-    fn find(rules: &Rules, wanted: &WantedRules) -> Option<Self> {
+    fn find(rules: &Rules, wanted: &WantedRules, deletions: &Deletions) -> Option<Self> {
         if *rules == wanted.rules {
             return None;
         }
-        let obstacle = if rules.loses_data_to(&wanted.rules) && !wanted.may_delete {
-            let data = deleted_data(rules, &wanted.rules);
+        let obstacle = if !deletions.is_empty() {
+            let data = deletions.kinds();
             format!(
                 "the change deletes {data}: correct the configuration, or confirm it with `oncewire rules apply`"
             )
@@ -106,35 +109,44 @@ impl Engine {
         }
     }
 
-    /// Updates the rules of the running hubs. A closed hub is not updated until it opens, but if
-    /// its change would need an operator, that is logged now. Sets `rules_need_retry` if a hub is
-    /// unavailable, or its update fails or times out.
+    /// Updates the rules of the running hubs. A closed hub is updated when it opens. It is opened now if its change may
+    /// need an operator, which only its data can tell. Sets `rules_need_retry` if a hub is unavailable, or its update
+    /// fails or times out.
     pub(super) async fn check_all_rules(&self) {
-        let check = async |name: HubName| {
-            if !self.check_rules(&name).await {
-                self.0.rules_need_retry.store(true, Ordering::Relaxed);
+        let to_open = Mutex::new(Vec::new());
+        let check = async |name: HubName| match self.peek_hub(&name) {
+            Ok(None) if self.must_open_for_rules(&name) => to_open.lock().push(name),
+            Ok(None) => {}
+            Ok(Some(hub)) => {
+                let updated = timeout(CHECK_TIMEOUT, self.update_rules(&name, &hub)).await;
+                if !matches!(updated, Ok(Ok(_))) {
+                    self.0.rules_need_retry.store(true, Ordering::Relaxed);
+                }
             }
+            Err(_) => self.0.rules_need_retry.store(true, Ordering::Relaxed),
         };
         stream::iter(self.hub_names())
             .for_each_concurrent(CONCURRENT_HUBS_MAX, check)
             .await;
+        stream::iter(to_open.into_inner())
+            .for_each_concurrent(DEFERRED_STARTS_MAX, |name| self.visit_closed_hub(name))
+            .await;
     }
 
-    /// Does the work of `check_all_rules` for one hub. Returns false if it must be retried.
-    async fn check_rules(&self, name: &HubName) -> bool {
-        let Ok(running) = self.peek_hub(name) else {
+    /// Returns true if a closed hub's change may delete data, and the hub has not been asked about this change. If the
+    /// change is harmless, forgets any obstacle that an earlier one had.
+    fn must_open_for_rules(&self, name: &HubName) -> bool {
+        let Some(last) = self.last_rules(name) else {
             return false;
         };
-        if let Some(hub) = running {
-            let updated = timeout(CHECK_TIMEOUT, self.update_rules(name, &hub)).await;
-            return matches!(updated, Ok(Ok(_)));
+        let config = self.0.current_config.get();
+        let wanted = self.own_rules(&config, name, last.log_bytes_max).rules;
+        if !last.rules.loses_data_to(&wanted) {
+            self.report_rules(name, &last.rules, last.log_bytes_max, None);
+            return false;
         }
-        if let Some(last) = self.last_rules(name) {
-            let config = self.0.current_config.get();
-            let wanted = self.wanted_rules(&config, name, last.log_bytes_max);
-            self.report_rules(name, &last.rules, last.log_bytes_max, wanted.as_ref());
-        }
-        true
+        let changes = describe_rule_changes(&last.rules, &wanted);
+        last.difference.is_none_or(|known| known.changes != changes)
     }
 
     /// Waits until a starting hub has the rules that it must be served with.
@@ -180,23 +192,22 @@ impl Engine {
     ///   or is shutting down.
     async fn update_rules(&self, name: &HubName, hub: &HubHandle) -> Result<bool, CommandError> {
         loop {
-            let inspect = |hub: &Hub| (hub.rules_status(), hub.message_id_count());
-            let (status, id_count) = hub.query(inspect).await?;
-            // A new hub has the default rules, which keep message ids. Until it has an id, it can lose nothing.
-            let is_blank = status.configured_offset.is_none() && id_count == 0;
+            let status = hub.rules_status().await?;
             let config = self.0.current_config.get();
             let log_bytes_max = hub.0.log.bytes_max();
-            let mut known = self.wanted_rules(&config, name, log_bytes_max);
-            if let Some(known) = &mut known {
-                known.may_delete |= is_blank;
-            }
-            self.report_rules(name, &status.rules, log_bytes_max, known.as_ref());
+            let known = self.wanted_rules(&config, name, log_bytes_max);
             // Until this gateway has heard from all others, it issues no command. If its own configuration
             // asks for no change, the hub can still be served.
             let mut wanted = known
                 .clone()
                 .unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
-            wanted.may_delete |= is_blank;
+            let deletions = Deletions::find(hub, &status.rules, &wanted.rules).await?;
+            wanted.may_delete = deletions.is_empty();
+            let find = |known| RulesDifference::find(&status.rules, known, &deletions);
+            let difference = known.as_ref().and_then(find);
+            hub.send(Input::SetRuleChangeWaiting(difference.is_some()))
+                .await;
+            self.report_rules(name, &status.rules, log_bytes_max, difference);
             match status.next_action(&wanted) {
                 None => {
                     let is_ready = !status.awaits_first_rules();
@@ -260,16 +271,14 @@ impl Engine {
     }
 
     /// Stores a hub's rules as its `ObservedRules`, and logs the changes since the last call. Warns
-    /// if something new prevents the hub from getting the `wanted` rules. `wanted` is `None` while they are
-    /// unknown.
+    /// if the `difference` is new.
     fn report_rules(
         &self,
         name: &HubName,
         rules: &Rules,
         log_bytes_max: u64,
-        wanted: Option<&WantedRules>,
+        difference: Option<RulesDifference>,
     ) {
-        let difference = wanted.and_then(|wanted| RulesDifference::find(rules, wanted));
         let observed = ObservedRules {
             rules: rules.clone(),
             difference: difference.clone(),
@@ -320,13 +329,11 @@ impl Engine {
         if status.rules == rules {
             return Ok(None);
         }
-        let count = |hub: &Hub| (hub.message_id_count(), hub.history_size().messages);
-        let (ids, messages) = hub.query(count).await?;
-        let deletes = describe_deletions(&status.rules, &rules, ids, messages);
+        let deletions = Deletions::find(&hub, &status.rules, &rules).await?;
         let changes = describe_rule_changes(&status.rules, &rules);
         Ok(Some(RulesChange {
             changes,
-            deletes,
+            deletes: deletions.details(),
             action: status.configure(rules),
             hub,
         }))
@@ -386,52 +393,4 @@ fn is_remembered(sent: &Sent, rules: &Rules) -> bool {
     let id = sent.metadata.get_ignoring_case(MESSAGE_ID_KEY);
     let has_id = rules.message_ids.is_some() && id.is_some_and(|id| !id.is_empty());
     has_id || rules.keeps(sent)
-}
-
-/// Names the kinds of data that a change of rules deletes, as in `message ids and history`.
-fn deleted_data(old: &Rules, new: &Rules) -> String {
-    let mut kinds = Vec::new();
-    if old.loses_message_ids_to(new) {
-        kinds.push("message ids");
-    }
-    if old.loses_history_to(new) {
-        kinds.push("history");
-    }
-    if old.loses_retained_log_to(new) {
-        kinds.push("the retained log");
-    }
-    kinds.join(" and ")
-}
-
-/// Describes in detail the data that a change of rules deletes, if any. The hub has `ids` message ids, and
-/// `messages` in its history.
-fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> Option<String> {
-    let mut deletions = Vec::new();
-    if old.loses_message_ids_to(new) {
-        let which = if new.message_ids.is_some() {
-            "the message ids beyond the new limits"
-        } else {
-            "all message ids"
-        };
-        deletions.push(format!("{which} (the hub has {ids})"));
-    }
-    if old.loses_history_to(new) {
-        let which = if new.history.is_empty() {
-            "all history"
-        } else {
-            "the history that the new rules do not keep"
-        };
-        deletions.push(format!("{which} (the hub has {messages} messages)"));
-    }
-    if old.loses_retained_log_to(new) {
-        let which = match new.log_retention {
-            Some(_) => "the retained log beyond the new limits",
-            None => "the whole retained log",
-        };
-        deletions.push(which.to_owned());
-    }
-    if deletions.is_empty() {
-        return None;
-    }
-    Some(deletions.join(", and "))
 }

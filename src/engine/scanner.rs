@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::StreamExt;
-use oncewire_protocol::hub::{BacklogRead, Source};
-use oncewire_protocol::log::{Offset, PageId, Record};
-use oncewire_protocol::session::{Account, Charge, HubId, Pool};
+use oncewire_core::hub::{BacklogRead, Source};
+use oncewire_core::log::{Offset, PageId, Record};
+use oncewire_core::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::timeout;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{AppendError, AppendStep, StreamAppend};
-use oncewire_protocol::log::{ProducerEpoch, SubscriptionError};
+use oncewire_core::hub::{AppendError, AppendStep, StreamAppend};
+use oncewire_core::log::{ProducerEpoch, SubscriptionError};
 
 use super::{CommandError, HubHandle};
 

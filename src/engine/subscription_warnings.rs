@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use oncewire_protocol::hub::SubscriptionStatus;
+use oncewire_core::hub::SubscriptionStatus;
 use oncewire_protocol::wire::{GroupName, HubName};
 use tokio::time::sleep;
 

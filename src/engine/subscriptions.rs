@@ -9,13 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use oncewire_protocol::hub::{
+use oncewire_core::hub::{
     Action, CommandId, Input, PullRequest, PullResult, StoreSpace, SubscriptionStatus,
 };
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     DeliveryId, LogEpoch, ProducerEpoch, Settlement, SubscriptionError, Time,
 };
-use oncewire_protocol::session::Pool;
+use oncewire_core::session::Pool;
 use oncewire_protocol::wire::{HubName, Message, Outcome, SubscriptionName, WorkerName};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;

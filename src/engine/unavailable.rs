@@ -1,6 +1,6 @@
 //! The error for a hub that can't be used, and its classification.
 
-use oncewire_protocol::log::CheckpointError;
+use oncewire_core::log::CheckpointError;
 
 use crate::store::{StoreError, StoreErrorCause};
 

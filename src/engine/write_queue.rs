@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use oncewire_protocol::session::Principal;
+use oncewire_core::session::Principal;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;

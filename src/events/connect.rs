@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use data_encoding::{BASE64, HEXUPPER};
-use oncewire_protocol::log::HandlerState;
+use oncewire_core::log::HandlerState;
 use oncewire_protocol::wire::{GroupName, UserId};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use serde::{Deserialize, Serialize};
@@ -161,7 +161,7 @@ fn is_token(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderMap, HeaderValue, StatusCode};
-    use oncewire_protocol::session::{Account, HubId};
+    use oncewire_core::session::{Account, HubId};
     use oncewire_protocol::wire::{ConnectionId, HubName};
 
     use super::super::memory::test_reservation;

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 
-use oncewire_protocol::session::{Account, Charge, Pool};
+use oncewire_core::session::{Account, Charge, Pool};
 use url::Url;
 
 use crate::config::Config;
@@ -87,7 +87,7 @@ impl Connections {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use oncewire_protocol::session::HubId;
+    use oncewire_core::session::HubId;
     use oncewire_protocol::wire::HubName;
 
     use super::*;

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
-use oncewire_protocol::session::{Account, Charge, HubId, Pool};
+use oncewire_core::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
 
 use super::compression::decompress;
 use super::exchange::{self, ExchangeError, HttpResponse};
 use super::metrics::CallMetrics;
 use super::request::{Event, EventKind, REQUEST_ORIGIN, SenderContext};
-use super::retry::{WaitingClient, is_retryable, send_with_retries};
+use super::retry::{RetryRule, WaitingClient, retry_patiently, retry_promptly, send_with_retries};
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
 use crate::engine::{EventError, wall_clock};
@@ -177,8 +177,8 @@ impl Handler {
         let place = self.requests.try_charge(account, 1);
         let place = place.ok_or("twice http_connections_max events are in flight")?;
         let connection = self.context.connections.try_reserve(account);
-        let connection =
-            connection.ok_or("the open file limit (ulimit -n) allows no more calls")?;
+        let connection = connection
+            .ok_or("sockets_max or the open file limit (ulimit -n) allows no more calls")?;
         Ok((place, memory, Some(connection)))
     }
 
@@ -192,7 +192,7 @@ impl Handler {
         event: &Event<'_>,
         client: Option<&mut WaitingClient>,
     ) -> Result<HttpResponse, EventError> {
-        self.deliver(event, &self.retry_delays, client)
+        self.deliver(event, &self.retry_delays, retry_promptly, client)
             .await
             .map_err(|failure| {
                 self.report_failure(event.kind.name(), failure.label(), &failure);
@@ -211,24 +211,45 @@ impl Handler {
     /// Waits for its turn, and sends a `connected` notification with the configured retries.
     pub(super) async fn notify_connected(&self, event: &Event<'_>) {
         let _charge = self.connected_in_flight.acquire(event.account, 1).await;
-        self.notify(event, &self.retry_delays).await;
+        self.send_notification(event, &self.retry_delays).await;
+    }
+
+    /// Makes one attempt to send a notification. Returns true if it succeeded or failed permanently. If a later attempt
+    /// may succeed, returns false, but only once the response's `Retry-After` has passed.
+    pub(super) async fn notify(&self, event: &Event<'_>) -> bool {
+        let Some(pause) = self.send_notification(event, &[]).await else {
+            return true;
+        };
+        tokio::time::sleep(pause).await;
+        false
     }
 
     /// Waits for a connection and sends a notification, with a retry after each of `retry_delays`. Reports it
-    /// if it fails. Returns false if a later attempt may succeed, and true if it succeeded or failed
+    /// if it fails. Returns the least pause before a later attempt, or `None` if the notification succeeded or failed
     /// permanently.
-    pub(super) async fn notify(&self, event: &Event<'_>, retry_delays: &[Duration]) -> bool {
+    async fn send_notification(
+        &self,
+        event: &Event<'_>,
+        retry_delays: &[Duration],
+    ) -> Option<Duration> {
         let _connection = self.context.connections.reserve(event.account).await;
-        match self.deliver(event, retry_delays, None).await {
-            Ok(response) if response.status.is_success() => true,
+        match self
+            .deliver(event, retry_delays, retry_patiently, None)
+            .await
+        {
+            Ok(response) if response.status.is_success() => None,
             Ok(response) => {
                 self.report_failure(event.kind.name(), EventFailure::Status, &response.status);
-                !is_retryable(response.status)
+                retry_patiently(&response)
             }
             Err(failure) => {
                 self.report_failure(event.kind.name(), failure.label(), &failure);
                 let is_old = wall_clock() > event.time.plus_ms(NO_ROUTE_AGE_MAX_MS);
-                failure.is_permanent() || (is_old && matches!(failure, ExchangeError::NoRoute))
+                let is_given_up = is_old && matches!(failure, ExchangeError::NoRoute);
+                if failure.is_permanent() || is_given_up {
+                    return None;
+                }
+                Some(Duration::ZERO)
             }
         }
     }
@@ -253,7 +274,7 @@ impl Handler {
     }
 
     /// Waits for the handler's permission if abuse protection is on, and sends the event. After a network
-    /// error, or a status of 408 or 5xx, pauses for the next of `retry_delays` and tries again, until they
+    /// error, or a response that `rule` retries, pauses for the next of `retry_delays` and tries again, until they
     /// are used up. One timeout covers all of this, and decompressing the response.
     ///
     /// Also records the call's metrics and span, and stores the cookies that a 2xx response sets.
@@ -261,6 +282,7 @@ impl Handler {
         &self,
         event: &Event<'_>,
         retry_delays: &[Duration],
+        rule: RetryRule,
         client: Option<&mut WaitingClient>,
     ) -> Result<HttpResponse, ExchangeError> {
         let urls = self.urls.as_ref().ok_or(ExchangeError::BadUrl)?;
@@ -283,7 +305,7 @@ impl Handler {
                     metrics.as_parent(),
                 )
             };
-            decompress(send_with_retries(retry_delays, client, send).await?).await
+            decompress(send_with_retries(retry_delays, rule, client, send).await?).await
         };
         let outcome = tokio::time::timeout(self.timeout, delivery).await;
         let outcome = outcome.unwrap_or(Err(ExchangeError::TimedOut(self.timeout)));

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::session::{Account, Charge, Pool};
+use oncewire_core::session::{Account, Charge, Pool};
 
 /// The maximum size of a response body, in bytes. A larger one fails the event.
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -119,7 +119,7 @@ pub(super) fn test_reservation() -> ResponseReservation {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::session::Principal;
+    use oncewire_core::session::Principal;
     use oncewire_protocol::wire::{HubName, UserId};
 
     use super::*;

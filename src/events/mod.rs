@@ -4,7 +4,7 @@
 //! This module routes events to handlers, builds requests, parses responses, and implements retries, timeouts
 //! and abuse protection (asking a handler for permission before sending it events). It has no access to
 //! hubs, sockets or records: each event carries all its data, and the result is returned to the caller. The
-//! protocol crate ensures that a result takes effect only once. A handler may receive an event more than
+//! core ensures that a result takes effect only once. A handler may receive an event more than
 //! once, always with the same id in the `ce-id` header.
 //!
 //! Logs and errors from this module never contain the query of a handler's URL, a token, a payload, a cookie
@@ -36,8 +36,8 @@ use std::time::Instant;
 use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::log::{Disconnected, EventId, PresenceNotification};
-use oncewire_protocol::session::{Account, Charge, Pool};
+use oncewire_core::log::{Disconnected, EventId, PresenceNotification};
+use oncewire_core::session::{Account, Charge, Pool};
 use oncewire_protocol::wire::HubName;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -140,9 +140,10 @@ impl Webhooks {
             access_keys,
             counters,
             memory,
-            connections: Connections::new(engine::descriptor_limit()),
+            connections: Connections::new(config.descriptors_max(engine::descriptor_limit())),
             jars,
             requests_max: config.handler_requests_max(),
+            connect_calls_max: config.connect_calls_max,
             connect_times: config.limits.connect_times,
             ca_file,
             call_throttles: KeyedLogThrottle::new(handler::CALL_FAILED),
@@ -269,7 +270,10 @@ impl EventHandlers for Webhooks {
         let Some(route) = routes.find_system(hub, SystemEvent::Connect) else {
             return Ok(None);
         };
-        let mut turn = route.connects.join(request.account, kind);
+        let Some(connects) = &route.connects else {
+            return Ok(None);
+        };
+        let mut turn = connects.join(request.account, kind);
         if !turn.must_wait() {
             return Ok(Some(turn));
         }
@@ -310,7 +314,7 @@ impl EventHandlers for Webhooks {
         async move {
             let _permit = permit;
             let left = request.client_left.clone();
-            let mut client = WaitingClient { left, turn };
+            let mut client = WaitingClient::new(left, turn);
             let started_at = tokio::time::Instant::now();
             let result = send_connect(&handler, request, &mut client).await;
             let outcome = match result {
@@ -353,6 +357,10 @@ impl EventHandlers for Webhooks {
         hub: &HubName,
         event: UserEvent,
     ) -> BoxFuture<'static, Result<HandlerResponse, EventError>> {
+        let is_header = |(key, value)| request::metadata_header(key, value).is_some();
+        if !event.metadata.iter().all(is_header) {
+            return ready(Err(EventError::InvalidMetadata)).boxed();
+        }
         let name = event.event.as_str();
         let accepts = |handler: &EventHandler| {
             let pattern = handler.user_event_pattern.as_ref();
@@ -424,7 +432,7 @@ impl EventHandlers for Webhooks {
             let kind = EventKind::Presence(event.kind);
             let id_and_time = (event.event_id(), event.time);
             let event = Event::for_session(kind, &hub, &event.subject, id_and_time, body);
-            handler.notify(&event, &[]).await
+            handler.notify(&event).await
         }
         .boxed()
     }
@@ -533,7 +541,7 @@ async fn send_disconnected(handler: &Handler, hub: &HubName, disconnected: &Disc
     let kind = EventKind::System(SystemEvent::Disconnected);
     let id_and_time = (disconnected.id(), disconnected.time);
     let event = Event::for_session(kind, hub, &disconnected.subject, id_and_time, body);
-    handler.notify(&event, &[]).await
+    handler.notify(&event).await
 }
 
 /// Returns the content type and the bytes of a JSON object with one field.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
-use oncewire_protocol::log::{EventId, EventSubject, HandlerState, PresenceKind, Time};
-use oncewire_protocol::session::Account;
+use oncewire_core::log::{EventId, EventSubject, HandlerState, PresenceKind, Time};
+use oncewire_core::session::Account;
 use oncewire_protocol::wire::{ConnectionId, EventName, HubName, Metadata, PayloadKind, UserId};
 use time::OffsetDateTime;
 use uuid::Uuid;
@@ -97,6 +97,8 @@ pub(super) struct SenderContext {
     pub jars: CookieJars,
     /// The maximum number of events that clients may wait for at one handler.
     pub requests_max: usize,
+    /// The highest limit on the `connect` calls in flight at one handler.
+    pub connect_calls_max: usize,
     /// The times from which a `connect` handler counts as slow or hanging.
     pub connect_times: ConnectTimes,
     /// The PEM file with the authorities for HTTPS handlers, or `None` for those of the system.
@@ -218,10 +220,8 @@ impl<'a> Event<'a> {
             );
         }
         for (key, value) in self.metadata.into_iter().flat_map(Metadata::iter) {
-            let error = BadHeader(METADATA_PREFIX);
-            let name = format!("{METADATA_PREFIX}{key}");
-            let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| error)?;
-            headers.append(name, HeaderValue::from_str(value).map_err(|_| error)?);
+            let (name, value) = metadata_header(key, value).ok_or(BadHeader(METADATA_PREFIX))?;
+            headers.append(name, value);
         }
         Ok(headers)
     }
@@ -247,6 +247,12 @@ impl<'a> Event<'a> {
         hash.update(&number.to_le_bytes());
         Uuid::new_v8(hash.digest128().to_be_bytes()).to_string()
     }
+}
+
+/// Returns the header for one entry of an event's metadata, or `None` if HTTP does not allow that header.
+pub(super) fn metadata_header(key: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
+    let name = HeaderName::try_from(format!("{METADATA_PREFIX}{key}")).ok()?;
+    Some((name, HeaderValue::from_str(value).ok()?))
 }
 
 /// Returns the content type for a payload kind.
@@ -283,7 +289,7 @@ fn timestamp(time: Time) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::SessionIdentity;
+    use oncewire_core::log::SessionIdentity;
     use oncewire_protocol::wire::Subprotocol;
 
     use super::*;
@@ -302,6 +308,7 @@ mod tests {
             connections: Connections::new(None),
             jars: CookieJars::default(),
             requests_max: 1,
+            connect_calls_max: 4,
             connect_times: ConnectTimes::default(),
             ca_file: None,
             call_throttles: KeyedLogThrottle::new("calls"),
@@ -318,6 +325,7 @@ mod tests {
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
                 address: None,
+                is_hidden: false,
             },
             state: None,
         }

@@ -4,13 +4,15 @@
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use bytes::Bytes;
-use oncewire_protocol::hub::HandlerResponse;
-use oncewire_protocol::log::{HandlerReply, HandlerState};
+use encoding_rs::UTF_8;
+use oncewire_core::hub::HandlerResponse;
+use oncewire_core::log::{HandlerReply, HandlerState};
 use oncewire_protocol::wire::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind};
 
 use super::exchange::HttpResponse;
 use super::request::{CONNECTION_STATE, METADATA_PREFIX};
 use crate::auth::USER_RULE;
+use crate::text;
 
 /// The maximum size of the connection state that a handler may set, in bytes.
 const STATE_BYTES_MAX: usize = 8 * 1024;
@@ -139,14 +141,9 @@ fn payload_kind(headers: &HeaderMap) -> Result<PayloadKind, InvalidResponse> {
     }
 }
 
-/// Strips the UTF-8 byte order mark that some applications put before their JSON.
-pub(super) fn strip_bom(text: Bytes) -> Bytes {
-    const BOM: &[u8] = "\u{FEFF}".as_bytes();
-    if text.starts_with(BOM) {
-        text.slice(BOM.len()..)
-    } else {
-        text
-    }
+/// Returns a JSON body in UTF-8, without a byte order mark. A body that is not text is left for the parser to refuse.
+pub(super) fn strip_bom(body: Bytes) -> Bytes {
+    text::decode_body(UTF_8, &body).unwrap_or(body)
 }
 
 #[cfg(test)]
@@ -219,6 +216,7 @@ mod tests {
     fn a_byte_order_mark_is_stripped_from_json_but_not_from_text() {
         let json = reply("application/json", "\u{FEFF}[1]".as_bytes());
         assert_eq!(json, Ok((PayloadKind::Json, Bytes::from_static(b"[1]"))));
+        assert_eq!(reply("application/json", b"\xFF\xFE[\x001\0]\0"), json);
         let text = reply("text/plain", "\u{FEFF}hi".as_bytes());
         assert_eq!(
             text,

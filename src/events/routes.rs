@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use oncewire_protocol::session::Pool;
+use oncewire_core::session::Pool;
 use oncewire_protocol::wire::HubName;
 
 use super::WebhookConfigError;
@@ -24,8 +24,8 @@ const UNOPENED_DISCONNECTS_MAX: usize = 4;
 pub(super) struct Route {
     pub settings: Arc<EventHandler>,
     pub client: HttpClient,
-    /// The `connect` calls in flight, and the clients that wait to make one.
-    pub connects: Arc<ConnectQueue>,
+    /// The `connect` calls in flight, and the clients that wait to make one. `None` if the handler takes no `connect` events.
+    pub connects: Option<Arc<ConnectQueue>>,
     /// Counts the `disconnected` events in flight for sessions that never opened.
     pub unopened_disconnects: Arc<Pool>,
 }
@@ -135,19 +135,17 @@ impl ListBuilder<'_> {
                     .map_err(|source| WebhookConfigError::Client { key, source })?,
             };
             let has_url = |route: &&Route| route.settings.url_template == settings.url_template;
-            let (connects, unopened_disconnects) = match previous.iter().find(has_url) {
-                Some(route) => (
-                    Arc::clone(&route.connects),
-                    Arc::clone(&route.unopened_disconnects),
-                ),
-                None => {
-                    let waiting = self.context.counters.metrics.connects_waiting.clone();
-                    (
-                        ConnectQueue::new(waiting, self.context.connect_times),
-                        Pool::new(UNOPENED_DISCONNECTS_MAX),
-                    )
-                }
+            let earlier = previous.iter().find(has_url);
+            let unopened_disconnects = match earlier {
+                Some(route) => Arc::clone(&route.unopened_disconnects),
+                None => Pool::new(UNOPENED_DISCONNECTS_MAX),
             };
+            let mut connects = None;
+            if settings.system_events.contains(&SystemEvent::Connect) {
+                let mut with_url = previous.iter().filter(has_url);
+                let kept = with_url.find_map(|route| route.connects.clone());
+                connects = Some(kept.unwrap_or_else(|| self.new_connect_queue()));
+            }
             routes.push(Route {
                 settings: Arc::new(settings.clone()),
                 client,
@@ -156,5 +154,15 @@ impl ListBuilder<'_> {
             });
         }
         Ok(routes)
+    }
+
+    fn new_connect_queue(&self) -> Arc<ConnectQueue> {
+        let metrics = &self.context.counters.metrics;
+        ConnectQueue::new(
+            self.context.connect_calls_max,
+            self.context.connect_times,
+            metrics.connects_waiting.clone(),
+            &metrics.connect_calls_limit,
+        )
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::session::Account;
+use oncewire_core::session::Account;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::exchange::{self, ExchangeError, HttpResponse};
 use super::request::{AWPS_VERSION, REQUEST_ORIGIN, SenderContext, VERSION};
-use super::retry::send_with_retries;
+use super::retry::{retry_patiently, send_with_retries};
 use crate::http::HttpClient;
 
 /// Age of a successful validation at which the next event starts a new one in the background. Events are
@@ -150,7 +150,7 @@ impl ValidationRequest {
                 self.context.memory.response_reservation(self.account),
             )
         };
-        let attempts = send_with_retries(&self.retry_delays, None, send);
+        let attempts = send_with_retries(&self.retry_delays, retry_patiently, None, send);
         let outcome = tokio::time::timeout(VALIDATION_TIMEOUT, attempts).await;
         outcome.unwrap_or(Err(ExchangeError::TimedOut(VALIDATION_TIMEOUT)))
     }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use oncewire_protocol::log::BootId;
+use oncewire_core::log::BootId;
 use oncewire_protocol::wire::HubName;
 use sha2::{Digest, Sha256};
 

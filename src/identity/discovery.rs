@@ -12,6 +12,7 @@ use url::Url;
 use crate::auth::PublicKeys;
 use crate::config::{KeySource, Oidc};
 use crate::http::{FetchError, HttpClient, Limits};
+use crate::text;
 
 /// The limits of a request for the discovery document or the key set.
 const LIMITS: Limits = Limits {
@@ -60,14 +61,15 @@ impl Discovery {
             KeySource::KeySet(url) => url.clone(),
             KeySource::Discovery(url) => self.discover(url, settings).await?,
         };
-        PublicKeys::parse(&self.get("key set", &url).await?).ok_or(DiscoveryError::BadKeySet)
+        let key_set = self.get("key set", &url).await?;
+        PublicKeys::parse(key_set.as_bytes()).ok_or(DiscoveryError::BadKeySet)
     }
 
     /// Returns the URL of the key set that the discovery document at `url` names.
     async fn discover(&self, url: &Url, settings: &Oidc) -> Result<Url, DiscoveryError> {
         let document = self.get("discovery document", url).await?;
         let Document { issuer, jwks_uri } =
-            serde_json::from_slice(&document).map_err(|_| DiscoveryError::BadDocument)?;
+            serde_json::from_str(&document).map_err(|_| DiscoveryError::BadDocument)?;
         if issuer != settings.issuer {
             return Err(DiscoveryError::IssuerMismatch(
                 issuer.escape_debug().to_string(),
@@ -81,7 +83,7 @@ impl Discovery {
     }
 
     /// Downloads the document at `url`. `resource` names that document in error messages.
-    async fn get(&self, resource: &'static str, url: &Url) -> Result<Bytes, DiscoveryError> {
+    async fn get(&self, resource: &'static str, url: &Url) -> Result<String, DiscoveryError> {
         let origin = || url.origin().ascii_serialization();
         let fetch_error = |error| DiscoveryError::Fetch(resource, error, origin());
         let request = Request::get(url.as_str())
@@ -96,7 +98,7 @@ impl Discovery {
             .await
             .map_err(fetch_error)?;
         match response.status() {
-            StatusCode::OK => Ok(response.into_body()),
+            StatusCode::OK => Ok(text::decode_lossy(response.body()).into_owned()),
             status => Err(DiscoveryError::Status(resource, status, origin())),
         }
     }

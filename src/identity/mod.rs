@@ -198,6 +198,15 @@ impl Authenticator {
         })
     }
 
+    /// Returns the user that a client token names, without checking its signature. Anybody can write any name into a token.
+    pub fn unverified_user(&self, token: &str) -> Option<String> {
+        let Some(issued) = IssuedToken::parse(token).ok()? else {
+            return crate::auth::unverified_user(token);
+        };
+        let Issuer { settings, .. } = self.issuer_of(&issued, TokenUse::Clients)?;
+        issued.unverified_claims()?.user(&settings.user_claim).ok()
+    }
+
     /// Verifies a token from an issuer, and returns that issuer's settings and the token's claims.
     /// `token_use` says whether a client or a REST caller presented the token; only issuers that are
     /// configured for that use count.
@@ -231,6 +240,12 @@ impl Authenticator {
         Ok(Some((settings, claims)))
     }
 
+    fn issuer_of(&self, token: &IssuedToken<'_>, token_use: TokenUse) -> Option<&Issuer> {
+        self.issuers.iter().find(|Issuer { settings, .. }| {
+            settings.r#for.contains(&token_use) && token.has_issuer(&settings.issuer)
+        })
+    }
+
     /// Finds the token's issuer and key, and checks the signature and the validity period.
     async fn verify_signature(
         &self,
@@ -241,9 +256,7 @@ impl Authenticator {
         // Check the algorithm first, so that an unsupported one does not trigger a fetch of the issuer's
         // keys.
         token.algorithm()?;
-        let issuer = self.issuers.iter().find(|Issuer { settings, .. }| {
-            settings.r#for.contains(&token_use) && token.has_issuer(&settings.issuer)
-        });
+        let issuer = self.issuer_of(token, token_use);
         let Issuer { settings, keys, .. } = issuer.ok_or(TokenError::UnknownIssuer)?;
         let key = keys.find(|keys| token.find_key(keys)).await?;
         Ok((settings, token.verify(&key, now_unix_seconds)?))

@@ -1,12 +1,16 @@
 //! Lists, replays and purges the messages of a subscription.
 
+use std::collections::BTreeSet;
+
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use oncewire_protocol::hub::ListedMessage;
-use oncewire_protocol::log::{ClockOffset, MessageRef, MessageState, Offset, QueuedMessage, Time};
+use oncewire_core::hub::ListedMessage;
+use oncewire_core::log::{
+    ClockOffset, IdempotencyKey, MessageKey, MessageRef, MessageState, Offset, QueuedMessage, Time,
+};
 use oncewire_protocol::wire::{
     GroupName, Metadata, Payload, PayloadKind, UserId, encode_rest_message,
 };
@@ -18,7 +22,7 @@ use super::body::{self, MediaType, parse_fields};
 use super::commands::response_error;
 use super::error::RestError;
 use super::paging::{invalid_token, next_link, page_response};
-use super::subscription_json::{List, MessageDetails, ReplayBody};
+use super::subscription_json::{KeysBody, List, MessageDetails};
 use super::subscriptions::existing_hub;
 use super::{DUPLICATE_HEADER, Request, RestApi, dedup};
 use crate::engine::{BacklogError, Purge, USER_BYTES_SHOWN_MAX, format_time};
@@ -83,12 +87,25 @@ pub(super) async fn replay(
     body: Body,
     audit: &mut RequestAudit,
 ) -> Result<Response, RestError> {
+    let (keys, id) = read_keys(api, request, body, audit).await?;
+    let hub = existing_hub(api, request).await?;
+    let outcome = hub.replay(request.call.subscription()?, keys, id).await;
+    count_response(request, "replayed", outcome)
+}
+
+/// Reads the body of a replay or a purge. Returns the keys that it lists, and the request's idempotency key.
+async fn read_keys(
+    api: &RestApi,
+    request: &Request,
+    body: Body,
+    audit: &mut RequestAudit,
+) -> Result<(Option<BTreeSet<MessageKey>>, Option<IdempotencyKey>), RestError> {
     let mut body = api.read_body(request, body).await?;
     let mut keys = None;
     if !body.bytes.is_empty() {
         let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
         let json = body.json(charset, body::NAMES_SIZE_FACTOR)?;
-        let parsed: ReplayBody = parse_fields(&json).map_err(RestError::invalid_body)?;
+        let parsed: KeysBody = parse_fields(&json).map_err(RestError::invalid_body)?;
         if let Some(texts) = &parsed.keys.0 {
             audit.set_details(texts.iter().map(|text| ("key", text.as_str())));
         }
@@ -96,16 +113,16 @@ pub(super) async fn replay(
     }
     let config = api.config.hub(request.call.hub.as_str());
     let id = dedup::idempotency_key(request, &config, &body.bytes)?;
-    let hub = existing_hub(api, request).await?;
-    let outcome = hub.replay(request.call.subscription()?, keys, id).await;
-    count_response(request, "replayed", outcome)
+    Ok((keys, id))
 }
 
-/// Drops the messages that are in one state, the waiting ones of a group, or those that are lost.
+/// Drops the messages that are in one state, the waiting ones of a group, the dead letters whose keys the body lists, or
+/// the messages that are lost.
 pub(super) async fn purge(
     api: &RestApi,
     request: &Request,
     body: Body,
+    audit: &mut RequestAudit,
 ) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let Some(mut purge) = query.get("state")?.and_then(Purge::parse) else {
@@ -123,15 +140,14 @@ pub(super) async fn purge(
             .map_err(|_| RestError::bad_request("group", "Invalid group name."))?;
         purge = Purge::Group(group);
     }
-    // A caller may expect to choose messages by their keys, as in a replay.
-    let body = api.read_body(request, body).await?;
-    if !matches!(body.bytes.trim_ascii(), b"" | b"{}") {
-        return Err(RestError::bad_request(
-            "Request",
-            "A purge drops all messages of its state, and takes no body.",
-        ));
+    let (keys, id) = read_keys(api, request, body, audit).await?;
+    if let Some(keys) = keys {
+        if purge != Purge::State(MessageState::Dead) {
+            let message = "keys can be used only with state=dead.";
+            return Err(RestError::bad_request("keys", message));
+        }
+        purge = Purge::DeadLetters(keys);
     }
-    let id = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), &[])?;
     let hub = existing_hub(api, request).await?;
     let outcome = hub.purge(call.subscription()?, purge, id).await;
     count_response(request, "purged", outcome)
@@ -224,7 +240,7 @@ fn to_entry(
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::{DeathCause, MessageKey, OpenMessage};
+    use oncewire_core::log::{DeathCause, MessageKey, OpenMessage};
 
     use super::*;
 
@@ -269,10 +285,10 @@ mod tests {
 
     #[test]
     fn null_keys_and_delivery_ids_are_refused() {
-        assert!(parse_fields::<ReplayBody>(b"{}").unwrap().keys.0.is_none());
-        assert!(parse_fields::<ReplayBody>(br#"{"keys":null}"#).is_err());
+        assert!(parse_fields::<KeysBody>(b"{}").unwrap().keys.0.is_none());
+        assert!(parse_fields::<KeysBody>(br#"{"keys":null}"#).is_err());
         let json = br#"{"keys":["00000000000000ab.9.0","00000000000000ab.9.0.12"]}"#;
-        let body: ReplayBody = parse_fields(json).unwrap();
+        let body: KeysBody = parse_fields(json).unwrap();
         assert_eq!(body.parse_keys(), Err(1));
     }
 }

@@ -15,9 +15,9 @@ use bytes::{Bytes, BytesMut};
 use encoding_rs::{Encoding, UTF_8};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use mime::Mime;
-use oncewire_protocol::filter::Filter;
-use oncewire_protocol::log::MESSAGE_ID_KEY;
-use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
+use oncewire_core::filter::Filter;
+use oncewire_core::log::MESSAGE_ID_KEY;
+use oncewire_core::session::{Account, HubId, MemoryBudget, PartialCharge};
 use oncewire_protocol::wire::limits::JSON_DEPTH_MAX;
 use oncewire_protocol::wire::{
     GroupName, HubName, Metadata, MetadataBuilder, Payload, PayloadKind,
@@ -28,12 +28,10 @@ use serde_json::value::RawValue;
 
 use super::error::RestError;
 use super::{query, route};
+use crate::text;
 
 /// The prefix of metadata headers. The rest of the header name is the key.
 pub(super) const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
-
-/// The UTF-8 byte order mark.
-const BYTE_ORDER_MARK: &[u8] = "\u{FEFF}".as_bytes();
 
 /// The media type of a body, with its charset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,9 +79,19 @@ impl MediaType {
                 kind: PayloadKind::Binary,
                 bytes: body,
             }),
-            Self::Text(charset) => Payload::text(to_utf8(charset, body)?).ok_or_else(invalid_text),
+            // Text in UTF-8 is delivered byte for byte, because a message may start with U+FEFF.
+            Self::Text(charset) if charset == UTF_8 && str::from_utf8(&body).is_ok() => {
+                Ok(Payload {
+                    kind: PayloadKind::Text,
+                    bytes: body,
+                })
+            }
+            Self::Text(charset) => Ok(Payload {
+                kind: PayloadKind::Text,
+                bytes: to_utf8(charset, &body)?,
+            }),
             Self::Json(charset) => {
-                let json = json_to_utf8(charset, body)?;
+                let json = to_utf8(charset, &body)?;
                 Payload::json(json.clone()).ok_or_else(|| invalid_payload(&json))
             }
         }
@@ -100,17 +108,10 @@ impl MediaType {
 }
 
 /// Validates a JSON body, and transcodes it to UTF-8.
-fn checked_json(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
-    let body = json_to_utf8(charset, body)?;
+fn checked_json(charset: &'static Encoding, body: &Bytes) -> Result<Bytes, RestError> {
+    let body = to_utf8(charset, body)?;
     serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| invalid_json())?;
     Ok(body)
-}
-
-fn invalid_text() -> RestError {
-    RestError::bad_request(
-        "Request",
-        "The request body is not valid text of its charset.",
-    )
 }
 
 fn invalid_json() -> RestError {
@@ -132,22 +133,16 @@ pub(super) fn is_blank(value: &HeaderValue) -> bool {
     value.as_bytes().trim_ascii().is_empty()
 }
 
-/// Transcodes a JSON body to UTF-8 and strips the byte order mark that some applications add.
-fn json_to_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
-    let text = to_utf8(charset, body)?;
-    Ok(if text.starts_with(BYTE_ORDER_MARK) {
-        text.slice(BYTE_ORDER_MARK.len()..)
-    } else {
-        text
+/// Transcodes a body to UTF-8, without a byte order mark.
+fn to_utf8(charset: &'static Encoding, body: &Bytes) -> Result<Bytes, RestError> {
+    text::decode_body(charset, body).map_err(|error| {
+        let message = format!(
+            "The request body is not valid {}. Send it as UTF-8, or name its charset in Content-Type, as in \
+             `; charset=windows-1252`.",
+            error.encoding.name()
+        );
+        RestError::bad_request("Request", message)
     })
-}
-
-fn to_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
-    if charset == UTF_8 {
-        return Ok(body);
-    }
-    let text = charset.decode_without_bom_handling_and_without_replacement(&body);
-    Ok(text.ok_or_else(invalid_text)?.into_owned().into())
 }
 
 /// Refuses any `Content-Encoding` other than `identity`, because bodies are not decoded.
@@ -208,7 +203,7 @@ impl ChargedBody {
     ) -> Result<Bytes, RestError> {
         self.charge
             .grow_to(self.bytes.len().saturating_mul(1 + size_factor))?;
-        checked_json(charset, self.bytes.clone())
+        checked_json(charset, &self.bytes)
     }
 }
 
@@ -442,7 +437,7 @@ mod tests {
     use super::*;
 
     fn parse_bulk(media: MediaType, body: Bytes) -> Result<BulkChange, RestError> {
-        BulkChange::parse(&checked_json(media.json_charset()?, body)?)
+        BulkChange::parse(&checked_json(media.json_charset()?, &body)?)
     }
 
     fn media(content_type: &str) -> Result<MediaType, u16> {

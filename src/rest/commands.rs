@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::{Offset, Position};
+use oncewire_core::log::{Offset, Position};
 use oncewire_protocol::wire::RewindOutcome;
 use serde_json::json;
 
@@ -63,6 +63,9 @@ pub(super) async fn execute(
     let target = api.find_hub(request, needs_hub).await?;
     let outcome = match target.execute_as(producer, action, key).await {
         Ok(outcome) => outcome,
+        Err(CommandError::BacklogFull(full)) if full.is_separable => {
+            return Err(RestError::batch_does_not_fit());
+        }
         Err(CommandError::BacklogFull(full)) => {
             return Err(RestError::backlog_full(
                 full.limit,

@@ -33,7 +33,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::http::header::{CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
-use oncewire_protocol::log::{IdempotencyKey, RequestDigest, RequestParts};
+use oncewire_core::log::{IdempotencyKey, RequestDigest, RequestParts};
 
 use super::body::{METADATA_PREFIX, is_blank};
 use super::error::RestError;

@@ -8,12 +8,12 @@ use axum::Json;
 use axum::http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::filter::{FilterError, FilterErrorKind};
-use oncewire_protocol::hub::{
+use oncewire_core::filter::{FilterError, FilterErrorKind};
+use oncewire_core::hub::{
     AppendError, BacklogLimit, PRODUCERS_MAX, PURGED_GROUPS_MAX, PageError, SUBSCRIPTIONS_MAX,
     WORKERS_MAX,
 };
-use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
+use oncewire_core::log::{Position, RewindError, SubscriptionError};
 use oncewire_protocol::wire::limits::STREAM_PARTS_MAX;
 use oncewire_protocol::wire::{ErrorName, HubName, StreamError, SubscriptionName};
 use serde::Serialize;
@@ -307,6 +307,17 @@ impl RestError {
         Self::too_many_requests("Subscription", message)
     }
 
+    /// Creates the response to separate messages that a subscription has no room for. Unlike a 429, it tells the caller to
+    /// send fewer: waiting would not help if they exceed the limit by themselves.
+    pub(super) fn batch_does_not_fit() -> Self {
+        Self::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "Error.BadRequest",
+            "Subscription",
+            "A subscription has no room for all of these messages. Send fewer at a time.",
+        )
+    }
+
     /// Creates a 404 response. `target` is the kind of resource that is missing, such as `Connection`. `code`
     /// must tell that too, because a response to `HEAD` carries only the code.
     pub(super) fn not_found(code: &'static str, target: &'static str) -> Self {
@@ -470,7 +481,7 @@ impl From<ReadHistoryError> for RestError {
                 "Error.History.NotKept",
                 "History",
                 "The group keeps no history. Add a [[hubs.\"NAME\".history]] section that matches it to the \
-                 gateway's configuration, or set log_retention_seconds.",
+                 gateway's configuration, or set log_retention_seconds. If you have, `oncewire rules apply --dry-run` shows why the change waits.",
             ),
             ReadHistoryError::Unavailable => Self::unavailable(),
         }

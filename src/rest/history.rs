@@ -1,8 +1,8 @@
 //! Paginated reading of a group's old messages.
 
 use axum::response::Response;
-use oncewire_protocol::hub::{Cursor, PageError, PageStart};
-use oncewire_protocol::log::{ClockOffset, Position, Rewind, Time};
+use oncewire_core::hub::{Cursor, PageError, PageStart};
+use oncewire_core::log::{ClockOffset, Rewind, Time};
 use oncewire_protocol::wire::{Message, encode_rest_message};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -100,7 +100,10 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
         value: to_entries(page.messages, clock_offset)?,
         first: page.first.to_string(),
         end: page.end.to_string(),
-        before: page.before.map(Position::to_text),
+        before: page.before.map(|position| match page.before_part {
+            0 => position.to_text(),
+            part => format!("{position}.{part}"),
+        }),
         complete: (!page.is_complete).then_some(false),
         next_link: next_link.transpose()?,
     };

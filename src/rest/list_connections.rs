@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use oncewire_protocol::hub::GroupMember;
+use oncewire_core::hub::GroupMember;
 use oncewire_protocol::wire::ConnectionId;
 use serde::Serialize;
 use url::Url;
@@ -99,7 +99,7 @@ fn no_presence_rule() -> RestError {
         "Error.Presence.NoRule",
         "Presence",
         "The group has no presence. Add a [[hubs.\"NAME\".presence]] section that matches it to the gateway's \
-         configuration.",
+         configuration. If you have, `oncewire rules apply --dry-run` shows why the change waits.",
     )
 }
 

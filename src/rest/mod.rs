@@ -14,7 +14,7 @@
 //! The admin API shares the errors of this API, and mounts some of its operations (see `operator.rs`).
 //!
 //! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
-//! `tests/sdk/python/test/test_openapi.py` checks that the two files agree, and `tests/sdk/generated` runs
+//! `tests/clients/azure/python/test/test_openapi.py` checks that the two files agree, and `tests/clients/generated` runs
 //! clients that are generated from it.
 
 mod audit;
@@ -49,7 +49,7 @@ use axum::http::header::{CONTENT_TYPE, HOST, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
-use oncewire_protocol::session::{Account, Charge, HubId, Pool, Principal};
+use oncewire_core::session::{Account, Charge, HubId, Pool, Principal};
 use oncewire_protocol::wire::{HubName, UserId};
 use parking_lot::Mutex;
 use url::Url;

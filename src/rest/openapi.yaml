@@ -6,7 +6,7 @@
 #   openapi-generator sends it empty.
 # - A `nullable` property whose `null` changes something has `x-omitempty`. Otherwise older versions of oapi-codegen send it unasked.
 #
-# tests/sdk/python/test/test_openapi_rules.py checks these and the other rules of generators.
+# tests/clients/azure/python/test/test_openapi_rules.py checks these and the other rules of generators.
 openapi: 3.0.3
 info:
   title: Oncewire REST API
@@ -130,6 +130,7 @@ paths:
         - $ref: "#/components/parameters/excluded"
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/latest"
         - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/MessageBody" }
@@ -1122,12 +1123,13 @@ paths:
       - $ref: "#/components/parameters/repeatabilityClient"
     post:
       operationId: purgeMessages
-      summary: Drop all messages of one state
+      summary: Drop all messages of one state, or some dead letters
       description: The workers stay. A retry of a success with the same request id drops nothing.
       x-right: subscription/write
       parameters:
         - $ref: "#/components/parameters/purgedState"
         - $ref: "#/components/parameters/purgedGroup"
+      requestBody: { $ref: "#/components/requestBodies/PurgeBody" }
       responses:
         "200": { $ref: "#/components/responses/Purged" }
         "400": { $ref: "#/components/responses/BadRequest" }
@@ -1135,6 +1137,8 @@ paths:
         "403": { $ref: "#/components/responses/Forbidden" }
         "404": { $ref: "#/components/responses/NotFound" }
         "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
@@ -1311,6 +1315,13 @@ components:
       in: query
       description: The message is not delivered after this many seconds. 0 means no limit.
       schema: { type: integer, format: int32, minimum: 0, maximum: 300, default: 0 }
+    latest:
+      name: latest
+      in: query
+      description: >-
+        The message replaces your server's earlier `latest` message to this group, for each connection that has not
+        acknowledged that one.
+      schema: { type: boolean, default: false }
     rewind:
       name: rewind
       in: query
@@ -1466,6 +1477,12 @@ components:
       content:
         application/json:
           schema: { $ref: "#/components/schemas/Replay" }
+    PurgeBody:
+      description: An empty object drops all messages of the state.
+      required: true
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Purge" }
     SelectionBody:
       required: true
       content:
@@ -1943,6 +1960,12 @@ components:
           nullable: true
           maxItems: 100
           items: { $ref: "#/components/schemas/TransactionSettlement" }
+        separate:
+          type: boolean
+          nullable: true
+          description: >-
+            True if the messages only share this request to save time. History and job queues then treat them as separate
+            messages. If a job queue has no room for all of them, the response is 413, and none is published.
     TransactionSettlement:
       type: object
       required: [subscription, delivery, outcome]
@@ -2001,6 +2024,15 @@ components:
       properties:
         keys:
           description: The dead letters to replay. Without it, all are. A key that is not that of a dead letter is skipped.
+          type: array
+          x-nullable: true
+          items: { $ref: "#/components/schemas/MessageKey" }
+    Purge:
+      type: object
+      additionalProperties: false
+      properties:
+        keys:
+          description: With `state=dead`, the dead letters to drop. Without it, all are. A key that is not that of a dead letter is skipped.
           type: array
           x-nullable: true
           items: { $ref: "#/components/schemas/MessageKey" }

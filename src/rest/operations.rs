@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::{self, Audience, HistoryRecord, Producer, Selection, Sent};
+use oncewire_core::log::{self, Audience, HistoryRecord, Producer, Selection, Sent, Transaction};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::audit::RequestAudit;
@@ -66,7 +66,7 @@ pub(super) async fn run(
         }
         OperationKind::ListMessages => return backlog::list(api, request).await,
         OperationKind::Replay => return backlog::replay(api, request, body, audit).await,
-        OperationKind::Purge => return backlog::purge(api, request, body).await,
+        OperationKind::Purge => return backlog::purge(api, request, body, audit).await,
         OperationKind::GetSubscription => return subscriptions::get(api, request).await,
         OperationKind::ListSubscriptions => return subscriptions::list(api, request).await,
         OperationKind::Pull => return subscriptions::pull(api, request, body).await,
@@ -104,6 +104,7 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
     };
     let _charge = charge_selection(api, call, &selection)?;
     let ttl_seconds = query.ttl_seconds()?;
+    let is_latest = query.is_latest()?;
     let media = MediaType::from_headers(&head.headers)?;
     let body = api.read_body(request, body).await?;
     let payload = media.into_payload(body.bytes.clone())?;
@@ -113,6 +114,7 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
         ttl_seconds,
         payload,
         metadata,
+        is_latest,
     });
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
@@ -130,20 +132,20 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
     let charset = MediaType::from_headers(&head.headers)?.json_charset()?;
     let mut body = api.read_body(request, body).await?;
     let json = body.json(charset, 1)?;
-    let (items, settlements) = match call.kind {
-        OperationKind::Settle => (
-            Vec::new(),
-            vec![transaction::parse_settle(&json, call.subscription()?)?],
-        ),
+    let record = match call.kind {
+        OperationKind::Settle => Transaction {
+            settlements: vec![transaction::parse_settle(&json, call.subscription()?)?],
+            ..Transaction::default()
+        },
         _ => transaction::parse(&json)?,
     };
-    for item in &items {
+    for item in &record.items {
         caller.authorize(transaction::right_for(item), call.hub.as_str())?;
     }
-    if !settlements.is_empty() {
+    if !record.settlements.is_empty() {
         caller.authorize(Right::SubscriptionConsume, call.hub.as_str())?;
     }
-    let action = Action::transact(items, settlements);
+    let action = Action::from(record);
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
 

@@ -6,7 +6,7 @@
 //! `x-oncewire-producer` whenever it publishes, settles or pulls.
 
 use axum::http::HeaderMap;
-use oncewire_protocol::log::ProducerEpoch;
+use oncewire_core::log::ProducerEpoch;
 
 use super::error::RestError;
 

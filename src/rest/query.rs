@@ -3,8 +3,8 @@
 
 use std::ops::RangeInclusive;
 
-use oncewire_protocol::filter::Filter;
-use oncewire_protocol::log::Rewind;
+use oncewire_core::filter::Filter;
+use oncewire_core::log::Rewind;
 use oncewire_protocol::wire::ConnectionId;
 use oncewire_protocol::wire::limits::TTL_SECONDS_MAX;
 
@@ -121,6 +121,13 @@ impl Query {
     /// gets when it is added to the group. Fails if the value is invalid or empty.
     pub(super) fn rewind(&self) -> Result<Option<Rewind>, RestError> {
         Ok(self.get("rewind")?.map(Rewind::parse).transpose()?)
+    }
+
+    /// Returns the `latest` parameter. Fails unless it is missing, `true` or `false`, in any letter case.
+    pub(super) fn is_latest(&self) -> Result<bool, RestError> {
+        let text = self.get("latest")?.unwrap_or("false");
+        let invalid = |_| RestError::bad_request("latest", "latest must be true or false.");
+        text.to_ascii_lowercase().parse().map_err(invalid)
     }
 
     /// Returns the message's time to live, in seconds. 0, the default, means that the message never expires.

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use axum::http::{Method, StatusCode};
-use oncewire_protocol::log::{Audience, Permission, ProducerName};
+use oncewire_core::log::{Audience, Permission, ProducerName};
 use oncewire_protocol::wire::limits::STREAM_ID_BYTES_MAX;
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, HubName, StreamId, SubscriptionName, UserId,
@@ -124,7 +124,7 @@ impl Operation {
 
     /// Returns true if the query parameter `name` makes a request fail with 400. Oncewire's own operations
     /// refuse every parameter that they do not read. Azure's ignore them, as Azure does, except for `rewind`
-    /// where a caller may expect it to work.
+    /// and `latest` where a caller may expect them to work.
     fn refuses(&self, name: &str) -> bool {
         let is_name = |candidate: &str| candidate.eq_ignore_ascii_case(name);
         if is_name("api-version") || self.parameter(name).is_some() {
@@ -132,8 +132,8 @@ impl Operation {
         }
         match self.kind {
             OperationKind::AddToGroup | OperationKind::BulkAddToGroups => is_name("rewind"),
-            OperationKind::Send
-            | OperationKind::Close
+            OperationKind::Send => is_name("latest"),
+            OperationKind::Close
             | OperationKind::Exists
             | OperationKind::RemoveFromGroup
             | OperationKind::RemoveFromAllGroups
@@ -169,7 +169,7 @@ macro_rules! operations {
 /// placeholder.
 const OPERATIONS: &[Operation] = &operations! {
     POST   ":send"                                             Send                 HubSend             ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
-    POST   "groups/{group}/:send"                              Send                 GroupSend           ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
+    POST   "groups/{group}/:send"                              Send                 GroupSend           ACCEPTED   ["excluded", "filter", "messageTtlSeconds", "latest"];
     POST   "users/{user}/:send"                                Send                 UserSend            ACCEPTED   ["filter", "messageTtlSeconds"];
     POST   "connections/{connection}/:send"                    Send                 ConnectionSend      ACCEPTED   ["messageTtlSeconds"];
     POST   ":closeConnections"                                 Close                ConnectionWrite     NO_CONTENT ["excluded", "reason"];

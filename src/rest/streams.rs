@@ -4,8 +4,8 @@ use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use oncewire_protocol::hub::StreamAppend;
-use oncewire_protocol::log::{DeliveryId, ProducerEpoch};
+use oncewire_core::hub::StreamAppend;
+use oncewire_core::log::{DeliveryId, ProducerEpoch};
 use oncewire_protocol::wire::limits::{CANCEL_PENDING_SECONDS_MAX, STREAM_IDLE_MS_RANGE};
 use oncewire_protocol::wire::{
     ErrorName, Metadata, Payload, StreamError, StreamLease, SubscriptionName, decode_json_content,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use oncewire_protocol::hub::{SettingsError, SubscriptionStatus};
-use oncewire_protocol::log::{DeliveryRate, MessageKey, SubscriptionSettings};
+use oncewire_core::hub::{SettingsError, SubscriptionStatus};
+use oncewire_core::log::{DeliveryRate, MessageKey, SubscriptionSettings};
 use serde::{Deserialize, Deserializer, Serialize};
 use url::Url;
 
@@ -213,14 +213,14 @@ impl NamedSettings {
     }
 }
 
-/// The body of a replay. Without `keys`, all dead letters are replayed.
+/// The body of a replay or a purge. Without `keys`, the request covers all messages of its state.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct ReplayBody {
+pub(super) struct KeysBody {
     pub keys: Given<Vec<String>>,
 }
 
-impl ReplayBody {
+impl KeysBody {
     /// Returns the keys, if they are given. The error is the index of the first invalid one.
     pub fn parse_keys(&self) -> Result<Option<BTreeSet<MessageKey>>, usize> {
         let Some(texts) = &self.keys.0 else {

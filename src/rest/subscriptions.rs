@@ -7,8 +7,8 @@ use axum::Json;
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::hub::PULL_MESSAGES_MAX;
-use oncewire_protocol::log::{
+use oncewire_core::hub::PULL_MESSAGES_MAX;
+use oncewire_core::log::{
     LogEpoch, Offset, Position, ProducerEpoch, SubscriptionError, SubscriptionSettings,
     SubscriptionStart,
 };

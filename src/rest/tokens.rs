@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::header::CACHE_CONTROL;
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::IssueTime;
+use oncewire_core::log::IssueTime;
 use serde_json::json;
 
 use super::error::RestError;

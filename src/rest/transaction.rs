@@ -2,7 +2,9 @@
 //! atomically, and `:settle`.
 
 use bytes::Bytes;
-use oncewire_protocol::log::{Audience, DeliveryId, Selection, Sent, Settlement, TransactionItem};
+use oncewire_core::log::{
+    Audience, DeliveryId, Selection, Sent, Settlement, Transaction, TransactionItem,
+};
 use oncewire_protocol::wire::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Outcome, SubscriptionName, UserId, decode_json_content,
@@ -23,6 +25,7 @@ struct TransactionBody<'a> {
     messages: Option<CappedList<&'a RawValue, TRANSACTION_MESSAGES_MAX>>,
     #[serde(borrow)]
     settle: Option<CappedList<&'a RawValue, TRANSACTION_SETTLEMENTS_MAX>>,
+    separate: Option<bool>,
     /// The sequence ack that a client's transaction can carry. It is parsed only to refuse it with a clear
     /// error.
     sequence_id: Option<IgnoredAny>,
@@ -59,11 +62,12 @@ struct MessageProperties {
     no_echo: Option<bool>,
 }
 
-/// Returns the messages and settlements of a transaction. They share no memory with `json`.
-pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement>), RestError> {
+/// Parses the body of `:transaction`. The result shares no memory with `json`.
+pub(super) fn parse(json: &[u8]) -> Result<Transaction, RestError> {
     let TransactionBody {
         messages,
         settle,
+        separate,
         sequence_id,
     } = parse_fields(json).map_err(RestError::invalid_body)?;
     let messages = messages.unwrap_or_default();
@@ -96,7 +100,12 @@ pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement
     })?;
     Settlement::validate_all(&settlements)
         .map_err(|error| RestError::bad_request("settle", error.to_string()))?;
-    Ok((items, settlements))
+    Ok(Transaction {
+        items,
+        settlements,
+        is_separate: separate.unwrap_or_default(),
+        ..Transaction::default()
+    })
 }
 
 /// Parses the body of `:settle`, whose path names `subscription`.
@@ -171,6 +180,7 @@ fn parse_message(json: &[u8]) -> Result<Sent, String> {
         ttl_seconds,
         payload,
         metadata,
+        is_latest: false,
     })
 }
 
@@ -194,7 +204,7 @@ mod tests {
         let body = Bytes::from(format!(
             r#"{{"messages":[{{"all":true,"data":"{large}"}},{{"all":true,"data":1}}]}}"#
         ));
-        let (items, _) = parse(&body).unwrap();
+        let items = parse(&body).unwrap().items;
         assert_eq!(items.len(), 2);
         assert!(items.iter().all(|item| {
             !body

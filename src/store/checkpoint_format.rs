@@ -9,7 +9,7 @@
 //! The covered offset is the offset of the last log record whose effect the saved entry includes.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 
 use super::{Checkpoint, CheckpointChange};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use oncewire_protocol::log::{BootId, Offset};
+use oncewire_core::log::{BootId, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::{Log, StoreError};

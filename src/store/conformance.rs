@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::stream::{StreamExt, TryStreamExt};
-use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{Body, BootId, Offset, PageId, Record, Time, WebhookRecord};
+use oncewire_core::hub::Hub;
+use oncewire_core::log::{Body, BootId, Offset, PageId, Record, Time, WebhookRecord};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use super::{

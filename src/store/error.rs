@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use oncewire_protocol::log::{FailureCertainty, Offset};
+use oncewire_core::log::{FailureCertainty, Offset};
 
 use super::hub_list::RESTORE_COMMAND;
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
-use oncewire_protocol::hub::{StoragePressure, StoreSpace};
-use oncewire_protocol::log::{Body, FailureCertainty, MessageRecord, PageId, Record, Time};
+use oncewire_core::hub::{StoragePressure, StoreSpace};
+use oncewire_core::log::{Body, FailureCertainty, MessageRecord, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
+use oncewire_core::log::{LogEpoch, Offset, PageId, Record, Time};
 use tokio::sync::watch;
 
 use super::error::Result;

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{Stream, StreamExt};
-use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record};
+use oncewire_core::log::{LogEpoch, Offset, PageId, Record};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;

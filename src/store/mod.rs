@@ -80,8 +80,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, BoxStream, StreamExt};
-use oncewire_protocol::hub::{StoragePressure, StoreSpace};
-use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
+use oncewire_core::hub::{StoragePressure, StoreSpace};
+use oncewire_core::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 
@@ -490,4 +490,4 @@ pub struct Checkpoint {
 }
 
 /// A change to a log's checkpoints, with the same string keys that [`Log::load_checkpoints`] uses.
-pub type CheckpointChange = oncewire_protocol::log::CheckpointChange<String>;
+pub type CheckpointChange = oncewire_core::log::CheckpointChange<String>;

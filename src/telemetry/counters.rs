@@ -6,8 +6,8 @@
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use oncewire_protocol::cluster::Suspicion;
-use oncewire_protocol::log::FailureCertainty;
+use oncewire_core::cluster::Suspicion;
+use oncewire_core::log::FailureCertainty;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -322,14 +322,14 @@ label_values! {
         #[error("the connection was idle and was evicted at the connection limit")]
         EvictedAtConnectionLimit = "idle_at_connection_limit",
         /// The connection was waiting for its client, and file descriptors were running out.
-        #[error("the connection was idle and was evicted at the open file limit")]
+        #[error("the connection was idle and was evicted at the limit on sockets or open files")]
         EvictedForDescriptors = "idle_at_descriptor_limit",
         /// The client's address has reached `connections_per_address_max`.
         #[error("too many connections from this address")]
         AddressLimit = "connections_per_address_max",
         /// Few file descriptors are left, and the request does not resume a session.
         #[error(
-            "the gateway is near its open file limit and accepts only clients that resume a session"
+            "the gateway is near its limit on sockets or open files, and accepts only clients that resume a session"
         )]
         DescriptorLimit = "descriptor_limit",
         /// `http_connections_max` is reached, and all those connections are serving requests.

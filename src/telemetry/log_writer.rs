@@ -1,5 +1,8 @@
 //! A non-blocking log writer. A dedicated thread writes the lines to standard error, so no other thread
 //! blocks if standard error is not being read. Lines that don't fit in the buffer are dropped and counted.
+//!
+//! `tracing_appender::non_blocking` would fail the tests below: it limits lines instead of bytes, does not count the lines
+//! that a failed write loses, and can be flushed only once.
 
 use std::io;
 use std::sync::Arc;

@@ -121,8 +121,10 @@ metrics! {
     rewinds_compacted: Counter = Counter::default() => "rewinds_compacted",
     /// Messages that rewinds delivered.
     rewound_messages: Counter = Counter::default() => "messages_rewound",
-    /// Messages dropped from history early because of history_bytes_max.
+    /// Messages dropped from history early because of history_bytes_max, or the memory for all hubs' history.
     history_evicted: Counter = Counter::default() => "history_evicted",
+    /// Latest values that newer ones replaced before they were sent, counted for each session.
+    replaced: Counter = Counter::default() => "messages_replaced",
     /// Client requests delayed by a rate limit.
     throttled: Counter = Counter::default() => "requests_throttled",
     /// Times that a session waited for its turn in a busy hub, or for the rate of what its user causes.
@@ -163,6 +165,8 @@ metrics! {
     certificate_expiry: Gauge = Gauge::default() => "tls_certificate_expiry_timestamp_seconds",
     /// New sessions and renewals that wait for their turn to call a connect handler.
     connects_waiting: Gauge = Gauge::default() => "connects_waiting",
+    /// Current limit on concurrent connect calls, summed over the connect handlers.
+    connect_calls_limit: Gauge = Gauge::default() => "connect_calls_limit",
     /// Duration of each event handler call, including retries.
     handler_seconds: Family<HandlerLabels, Histogram> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
     /// Completed REST API requests.

@@ -42,6 +42,12 @@ pub use terminal::progress_bar;
 /// The longest time that `flush` and `shutdown` wait for the buffered lines to be written to standard error.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The names of the levels. `EnvFilter` also takes numbers, of which 0 and 1 would hide warnings.
+const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+
+/// The places that a filter can come from, for error messages.
+const FILTER_SOURCES: &str = "ONCEWIRE_LOG, --log or log";
+
 /// The process's buffer of log lines, set by `init`.
 static LOG: OnceLock<LossyWriter> = OnceLock::new();
 
@@ -62,12 +68,12 @@ pub enum LogFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The filter is not a list of `target=level`.
-    #[error("invalid log filter: {0}")]
+    #[error("invalid log filter: {0} ({FILTER_SOURCES})")]
     BadFilter(#[from] ParseError),
-    /// The filter is empty, or has an item without `=` that is neither a level nor an `oncewire` target.
+    /// The filter is empty, or has an item that is not a level, an `oncewire` target or `target=level`.
     #[error(
         "invalid log filter: {0:?} is not a level. Use off, error, warn, info, debug or trace, \
-         or set the level of one module, as in oncewire::edge=debug"
+         or set the level of one module, as in info,oncewire::edge=debug ({FILTER_SOURCES})"
     )]
     UnknownLevel(String),
     /// Logging is already set up in this process.
@@ -113,17 +119,25 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
 pub struct LogFilter(EnvFilter);
 
 impl LogFilter {
-    /// Parses a level, or a list such as `info,oncewire::edge=trace`.
+    /// Parses a level, or a list such as `info,oncewire::edge=trace`. Spaces around the list's parts are
+    /// ignored. A list without a general level has `info`.
     ///
     /// # Errors
     /// Fails if the filter is empty or invalid.
     pub fn parse(filter: &str) -> Result<Self, TelemetryError> {
-        // With an empty filter, `EnvFilter` would log nothing, not even errors.
-        if filter.trim().is_empty() {
+        let items = filter.split(',').map(str::trim);
+        let mut directives = Vec::new();
+        for item in items.filter(|item| !item.is_empty()) {
+            directives.push(to_directive(item)?);
+        }
+        if directives.is_empty() {
             return Err(TelemetryError::UnknownLevel(filter.to_owned()));
         }
-        check_bare_words(filter)?;
-        Ok(Self(EnvFilter::builder().parse(filter)?))
+        // `EnvFilter` would log nothing of the other targets, not even errors.
+        if !directives.iter().any(|directive| is_level(directive)) {
+            directives.push("info".to_owned());
+        }
+        Ok(Self(EnvFilter::builder().parse(directives.join(","))?))
     }
 
     /// Replaces the process's log filter. Does nothing if logging is not set up.
@@ -135,17 +149,27 @@ impl LogFilter {
     }
 }
 
-/// Rejects bare words, the filter's items without `=` or `[`, that are neither a level nor an `oncewire`
-/// target. `EnvFilter` would take a misspelt level for the name of a target, and would then log only that
-/// target, which turns logging off.
-fn check_bare_words(filter: &str) -> Result<(), TelemetryError> {
-    for word in filter.split(',').map(str::trim) {
-        let is_bare = !word.is_empty() && !word.contains(['=', '[']);
-        if is_bare && word.parse::<LevelFilter>().is_err() && !word.starts_with("oncewire") {
-            return Err(TelemetryError::UnknownLevel(word.to_owned()));
-        }
+/// Returns one item of a filter in the form that `EnvFilter` needs. That would take a misspelt level, or a level
+/// with a space, for the name of a target.
+fn to_directive(item: &str) -> Result<String, TelemetryError> {
+    // Leave the syntax for spans and fields to `EnvFilter`.
+    if item.contains('[') || is_level(item) {
+        return Ok(item.to_owned());
     }
-    Ok(())
+    let (target, level) = match item.split_once('=') {
+        Some((target, level)) => (target.trim(), level.trim()),
+        None if item.starts_with("oncewire") => (item, "trace"),
+        None => return Err(TelemetryError::UnknownLevel(item.to_owned())),
+    };
+    let is_target_char = |c: char| c.is_ascii_alphanumeric() || "_:-".contains(c);
+    if target.is_empty() || !target.chars().all(is_target_char) || !is_level(level) {
+        return Err(TelemetryError::UnknownLevel(item.to_owned()));
+    }
+    Ok(format!("{target}={level}"))
+}
+
+fn is_level(word: &str) -> bool {
+    LEVELS.iter().any(|level| level.eq_ignore_ascii_case(word))
 }
 
 /// Logs the summaries of warnings that are still being throttled, and waits up to a second for all lines to
@@ -185,7 +209,7 @@ mod tests {
     #[test]
     fn libraries_cannot_log_at_debug_or_trace_level() {
         let targets = library_level_caps();
-        for target in ["oncewire", "oncewire::edge", "oncewire_protocol::hub"] {
+        for target in ["oncewire", "oncewire::edge", "oncewire_core::hub"] {
             assert!(targets.would_enable(target, &Level::TRACE), "{target}");
         }
         for library in [
@@ -203,7 +227,7 @@ mod tests {
     #[test]
     fn a_bad_filter_is_refused() {
         assert!(matches!(
-            init(LogFormat::Text, "oncewire=loud"),
+            init(LogFormat::Text, "[x]=loud"),
             Err(TelemetryError::BadFilter(_))
         ));
     }
@@ -227,7 +251,7 @@ mod tests {
             "info, hyper=warn",
             "error,[x]=debug",
         ] {
-            assert!(check_bare_words(good).is_ok(), "{good}");
+            assert!(LogFilter::parse(good).is_ok(), "{good}");
         }
     }
 }

@@ -4,8 +4,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use oncewire_protocol::log::SessionIdentity;
-use oncewire_protocol::session::DeliveryObserver;
+use oncewire_core::log::SessionIdentity;
+use oncewire_core::session::DeliveryObserver;
 use opentelemetry::trace::SpanBuilder;
 use tokio::sync::oneshot;
 

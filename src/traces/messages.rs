@@ -8,11 +8,11 @@ use std::num::NonZero;
 use std::sync::Arc;
 
 use lru::LruCache;
-use oncewire_protocol::hub::{FoldObserver, Observer};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{FoldObserver, Observer};
+use oncewire_core::log::{
     AppendKey, Body, FailureCertainty, MessageRecord, Record, SessionIdentity,
 };
-use oncewire_protocol::session::DeliveryObserver;
+use oncewire_core::session::DeliveryObserver;
 use oncewire_protocol::wire::HubName;
 use opentelemetry::trace::{SpanBuilder, SpanKind};
 use parking_lot::Mutex;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
-use oncewire_protocol::hub::{Hub, Observer as _};
-use oncewire_protocol::log::{BootId, SessionIdentity, Time};
+use oncewire_core::hub::{Hub, Observer as _};
+use oncewire_core::log::{BootId, SessionIdentity, Time};
 use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol};
 use opentelemetry::trace::{SpanBuilder, SpanId, Status, TraceId};
 use opentelemetry_sdk::error::OTelSdkResult;
@@ -49,6 +49,7 @@ fn receiver() -> SessionIdentity {
         subprotocol: Subprotocol::JsonReliable,
         custom_subprotocol: None,
         address: None,
+        is_hidden: false,
     }
 }
 

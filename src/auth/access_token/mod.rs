@@ -10,8 +10,8 @@
 mod all_claims;
 
 use jsonwebtoken::errors::ErrorKind;
-use oncewire_protocol::hub::TokenRefusal;
-use oncewire_protocol::log::{IssueTime, Time};
+use oncewire_core::hub::TokenRefusal;
+use oncewire_core::log::{IssueTime, Time};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
@@ -160,6 +160,21 @@ impl TokenError {
     pub fn is_due_to_time(&self) -> bool {
         matches!(self, Self::Expired | Self::NotYetValid | Self::Refused(_))
     }
+
+    /// Returns true if this error arises only after the token's signature has been verified.
+    pub fn has_good_signature(&self) -> bool {
+        self.is_due_to_time()
+            || matches!(
+                self,
+                Self::NoExpiry
+                    | Self::WrongAudience(_)
+                    | Self::NoAudience
+                    | Self::UnexpectedAudience
+                    | Self::RequiredClaim(_)
+                    | Self::WrongIssuerAudience(_)
+                    | Self::HubNotAllowed
+            )
+    }
 }
 
 /// The parameters of a new client token.
@@ -205,10 +220,9 @@ impl AccessKeys {
         now_unix_seconds: u64,
     ) -> Result<ClientClaims, TokenError> {
         let accepts = |aud: &str| audience.accepts(aud);
-        let (claims, _) =
+        let (mut claims, _) =
             self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds)?;
-        let users = [claims.sub, claims.nameid, claims.name_identifier];
-        let user_id = users.into_iter().flatten().find(|user| !user.is_empty());
+        let user_id = claims.take_user();
         if user_id.as_deref().is_some_and(|user| !is_valid_user(user)) {
             return Err(TokenError::BadUser);
         }
@@ -401,6 +415,11 @@ fn to_token_error(kind: &ErrorKind, token: &str) -> TokenError {
         ErrorKind::Json(_) if jsonwebtoken::decode_header(token).is_err() => {
             TokenError::UnsupportedAlgorithm
         }
+        ErrorKind::InvalidToken
+            if jsonwebtoken::decode_header(token).is_ok_and(|header| header.crit.is_some()) =>
+        {
+            TokenError::UnsupportedAlgorithm
+        }
         _ => TokenError::Malformed,
     }
 }
@@ -425,6 +444,19 @@ struct ReceivedClaims {
     long_role: Option<OneOrMany>,
     #[serde(rename = "webpubsub.group")]
     group: Option<OneOrMany>,
+}
+
+impl ReceivedClaims {
+    fn take_user(&mut self) -> Option<String> {
+        let users = [&mut self.sub, &mut self.nameid, &mut self.name_identifier];
+        let mut users = users.into_iter().filter_map(Option::take);
+        users.find(|user| !user.is_empty())
+    }
+}
+
+/// Returns the user that a token for an access key names, without checking its signature.
+pub fn unverified_user(token: &str) -> Option<String> {
+    jwt::unverified_claims::<ReceivedClaims>(token)?.take_user()
 }
 
 /// Deserializes a string, or a number exactly as written. Some applications use numeric user ids.

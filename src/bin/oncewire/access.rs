@@ -2,11 +2,13 @@
 //! signs access tokens. A connection string gives a server SDK the gateway's URL and that key.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
 use anyhow::Context as _;
 use oncewire::auth::{AccessKeyError, AccessKeys, ClientGrant, KeyName};
-use oncewire::config::{Config, Scheme, Secret};
+use oncewire::config::{Config, DEVELOPMENT_KEY, Overrides, Scheme, Secret};
 use oncewire::engine;
+use oncewire_core::log::SessionIdentity;
 use url::Url;
 
 use crate::failure::{Failure, usage_failure};
@@ -35,14 +37,19 @@ pub fn connection_string(endpoint: &str, access_key: &Secret) -> String {
 }
 
 /// Returns a WebSocket URL for `hub`, with an access token that is valid for a day and allows joining and
-/// sending to every group.
+/// sending to every group. With `is_hidden`, the token also keeps its session out of presence.
 pub fn url_for_all_groups(
     keys: &AccessKeys,
     endpoint: &Url,
     hub: &str,
     user_id: Option<&str>,
+    is_hidden: bool,
 ) -> Result<Url, Failure> {
-    let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned);
+    let mut roles =
+        Vec::from(["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned));
+    if is_hidden {
+        roles.push(SessionIdentity::HIDDEN_ROLE.to_owned());
+    }
     let grant = ClientGrant {
         endpoint,
         hub,
@@ -53,6 +60,32 @@ pub fn url_for_all_groups(
     };
     keys.client_url(&grant, engine::issue_time())
         .map_err(usage_failure)
+}
+
+/// Reads a gateway's URL and access key from its configuration file, if any, and from `overrides`, to sign tokens for it.
+pub fn load_signing(
+    file: Option<&Path>,
+    overrides: Overrides,
+) -> Result<(Url, AccessKeys), Failure> {
+    let config = Config::load_for_tokens(file, overrides).map_err(usage_failure)?;
+    if !config.local_auth {
+        let advice = "local_auth is off, so the gateway would refuse this token: use :generateToken of the REST API";
+        return Err(usage_failure(advice));
+    }
+    let advice = format!("the key of oncewire dev is {DEVELOPMENT_KEY}");
+    let keys = parse_access_keys(require_access_key(&config, &advice)?, None)?;
+    Ok((configured_endpoint(&config)?, keys))
+}
+
+/// Returns the URL at which clients reach a gateway with this configuration.
+fn configured_endpoint(config: &Config) -> Result<Url, Failure> {
+    // Prefer https, as a running gateway does when it prints its endpoint.
+    let endpoint = match (config.https_address(), config.http_address()) {
+        (Some(address), _) => config.endpoint(Scheme::Https, address),
+        (None, Some(address)) => config.endpoint(Scheme::Http, address),
+        (None, None) => config.endpoint(Scheme::Https, config.tls_listen),
+    };
+    Ok(endpoint.parse()?)
 }
 
 /// Returns the configured access key. If there is none, fails with a message that ends in `advice`.
@@ -74,7 +107,7 @@ pub fn parse_access_keys(
         let (AccessKeyError::TooShort(name) | AccessKeyError::BadCharacter(name)) = error;
         let source = match name {
             KeyName::Primary => "ONCEWIRE_ACCESS_KEY, --access-key or access_key",
-            KeyName::Secondary => "ONCEWIRE_SECONDARY_KEY, --secondary-key or secondary_access_key",
+            KeyName::Secondary => "ONCEWIRE_SECONDARY_ACCESS_KEY, ONCEWIRE_SECONDARY_KEY, --secondary-key or secondary_access_key",
         };
         Failure::Usage(format!("{error} ({source})"))
     })

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::log::PresenceKind;
-use oncewire_protocol::session::GroupPattern;
+use oncewire_core::log::PresenceKind;
+use oncewire_core::session::GroupPattern;
 use oncewire_protocol::wire::EventName;
 use schemars::JsonSchema;
 use serde::de::Error;
@@ -83,6 +83,9 @@ pub struct EventHandler {
     /// before the retries are 1, 3 and 5 seconds. If the time limit is below 100 seconds, the delays shrink in
     /// proportion: with a limit of 50, they are half as long. A retry has the same `ce-id` header as the first
     /// attempt, so the handler can detect duplicates.
+    ///
+    /// For `connected`, `disconnected`, `joined` and `left` events, the gateway also retries after status 429,
+    /// and waits as long as the header `Retry-After` says, up to 60 seconds.
     ///
     /// Cost: while the gateway waits for the handler, the later requests of the same client wait too.
     ///

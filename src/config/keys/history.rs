@@ -1,20 +1,21 @@
 //! Settings for history and log retention, and the checks that they need.
 
-use oncewire_protocol::log::{HistoryRule, LogRetention};
-use oncewire_protocol::session::{GroupPattern, history_pool_bytes};
+use oncewire_core::log::{HistoryRule, LogRetention};
+use oncewire_core::session::{GroupPattern, history_pool_bytes};
 use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Config, DEMO_HUB, Durability, GIB, MIB, Store};
+use super::{Config, Durability, GIB, MIB, Store};
+use crate::config::ConfigError;
 
 /// The longest time for which history or the log is kept: 30 days, in seconds.
 pub(super) const KEEP_SECONDS_MAX: u32 = 30 * 24 * 3600;
 /// A hub's retained log may use at most the store's capacity in bytes, divided by this number. The rest is
 /// for records that have not been trimmed yet, for checkpoints and for other hubs.
 pub const LOG_RETENTION_DIVISOR: u64 = 8;
-/// The default of `history_bytes_max` if there is enough memory.
-const DEFAULT_HISTORY_BYTES: u64 = 64 * MIB;
+/// The default of `history_bytes_max`.
+pub(super) const DEFAULT_HISTORY_BYTES: u64 = 64 * MIB;
 
 /// A history rule: the groups that keep their last messages, and the limits on those messages.
 // The `table!` macro is not used here, because it needs a default for every key, and `groups` has none.
@@ -88,80 +89,26 @@ impl Config {
         }
     }
 
-    /// Returns the memory that the history of all hubs may use, in bytes.
-    pub fn history_memory_bytes_max(&self) -> u64 {
-        history_pool_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX))
-            as u64
-    }
-
-    /// Returns a hub's `history_bytes_max`, or the default if it is unset.
-    ///
-    /// The default leaves room for two hubs. Lowering a hub's limit needs an operator, so the default does not
-    /// depend on the number of hubs, and is rounded so that small differences in memory don't change it.
-    pub(in crate::config) fn hub_history_bytes_max(&self, hub: &str) -> u64 {
+    /// Returns a hub's `history_bytes_max`.
+    pub(super) fn hub_history_bytes_max(&self, hub: &str) -> u64 {
         let own = self.hub_section(hub).and_then(|hub| hub.history_bytes_max);
-        if let Some(bytes_max) = own.or(self.history_bytes_max) {
-            return bytes_max;
-        }
-        let share = (self.history_memory_bytes_max() / 2).clamp(MIB, DEFAULT_HISTORY_BYTES);
-        1 << share.ilog2()
+        own.unwrap_or(self.history_bytes_max)
     }
 
-    /// Returns the memory that history would use if every hub filled its history to the limit, in bytes.
-    /// `inheriting_hubs` is the assumed number of hubs that use the top-level history settings.
-    ///
-    /// Unlike `file_history_memory_bytes`, this includes the demo page's hub, which gets history without a
-    /// rule in the file.
-    pub(in crate::config) fn history_memory_bytes(&self, inheriting_hubs: u64) -> u64 {
-        let file_bytes = self.file_history_memory_bytes(inheriting_hubs);
-        if !self.demo || !self.history_rules(DEMO_HUB).is_empty() {
-            return file_bytes;
+    /// Checks that no `history_bytes_max` was raised beyond the memory for the history of all hubs, where it would have no
+    /// effect.
+    pub(in crate::config) fn check_history_memory(&self) -> Result<(), ConfigError> {
+        let budget_bytes = usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX);
+        let bytes_max = history_pool_bytes(budget_bytes) as u64;
+        let own = self.hubs.values().filter_map(|hub| hub.history_bytes_max);
+        let needed_bytes = own.fold(self.history_bytes_max, u64::max);
+        if needed_bytes > bytes_max.max(DEFAULT_HISTORY_BYTES) {
+            return Err(ConfigError::HistoryMemory {
+                needed_bytes,
+                bytes_max,
+            });
         }
-        file_bytes.saturating_add(self.rules(DEMO_HUB).history_bytes_max)
-    }
-
-    /// Returns advice for a configuration whose history does not fit in memory, with a value that fits if there
-    /// is one. It tries values out, because hubs can have limits of their own.
-    pub(in crate::config) fn history_memory_remedy(&self) -> String {
-        let mut changed = self.clone();
-        // No section has an empty name, so this is the top-level limit.
-        for mib in (1..=self.hub_history_bytes_max("") / MIB).rev() {
-            let bytes = mib * MIB;
-            changed.history_bytes_max = Some(bytes);
-            if changed.history_memory_bytes(1) <= self.history_memory_bytes_max() {
-                return format!(
-                    "set history_bytes_max = {bytes}, or raise message_memory_bytes_max"
-                );
-            }
-        }
-        "lower history_bytes_max in the hubs' sections, give fewer hubs history, or raise \
-         message_memory_bytes_max"
-            .to_owned()
-    }
-
-    /// Returns the names of the hubs whose sections set `history` or `history_bytes_max`.
-    pub(in crate::config) fn hubs_with_own_history(&self) -> Vec<&str> {
-        let mut hubs = Vec::new();
-        for (name, section) in &self.hubs {
-            if section.history.is_some() || section.history_bytes_max.is_some() {
-                hubs.push(name.as_str());
-            }
-        }
-        hubs
-    }
-
-    /// Returns the most memory that the history rules of the configuration file can use, in bytes. Counts the
-    /// hubs with their own history settings, and `inheriting_hubs` further hubs that use the top-level ones.
-    pub(super) fn file_history_memory_bytes(&self, inheriting_hubs: u64) -> u64 {
-        let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
-            [] => 0,
-            _ => self.hub_history_bytes_max(hub),
-        };
-        let own: u64 = self.hubs_with_own_history().into_iter().map(bytes).sum();
-        // No section has an empty name, so `bytes("")` is the limit of a hub without a section.
-        bytes("")
-            .saturating_mul(inheriting_hubs)
-            .saturating_add(own)
+        Ok(())
     }
 }
 
@@ -188,10 +135,10 @@ pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::Rules;
+    use oncewire_core::log::Rules;
 
     use super::*;
-    use crate::config::{ConfigWarning, Overrides, describe_rule_changes};
+    use crate::config::{Overrides, describe_rule_changes};
 
     const ROOMS: &str = "history = [{ groups = 'room.**' }]";
 
@@ -273,102 +220,30 @@ mod tests {
     }
 
     #[test]
-    fn the_history_of_all_hubs_must_fit_half_the_memory_limit() {
-        let load = |mib: u64, text: &str| {
-            let limits = format!(
-                "history_bytes_max = 67108864\nmessage_memory_bytes_max = {}",
-                mib * MIB
-            );
-            load(&format!("{limits}\n{text}"))
-        };
-        for (text, mib) in [
-            (format!("hubs.a.{ROOMS}\nhubs.b.anonymous = true"), 128),
-            (format!("hubs.a.{ROOMS}\nhubs.b.{ROOMS}"), 256),
-            (
-                format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.history = []"),
-                128,
-            ),
-            (format!("{ROOMS}\nhubs.a.history_bytes_max = 1048576"), 130),
-        ] {
-            assert!(load(mib, &text).is_ok(), "{text}");
-            assert!(
-                load(mib - 1, &text)
-                    .unwrap_err()
-                    .starts_with("history_bytes_max"),
-                "{text}"
-            );
-        }
-        let warns =
-            |text: &str| load(256, text).unwrap().warnings() == [ConfigWarning::HistoryInEveryHub];
-        assert!(warns(ROOMS) && warns(&format!("{ROOMS}\nhubs_max = 3")));
-        assert!(!warns(&format!("{ROOMS}\nhubs_max = 2")) && !warns(&format!("hubs.a.{ROOMS}")));
-        let sections = format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.anonymous = true");
-        assert!(warns(&format!("{sections}\nhubs_max = 3")));
-        assert!(!warns(&format!("{sections}\nhubs_max = 2")));
-    }
-
-    #[test]
-    fn the_history_of_the_demo_counts_against_the_memory_limit_and_takes_only_what_is_left() {
-        let load = |mib: u64| {
-            let limits = format!(
-                "history_bytes_max = 67108864\nmessage_memory_bytes_max = {}",
-                mib * MIB
-            );
-            let text = format!("{limits}\nhubs.a.{ROOMS}");
-            let overrides = Overrides {
-                demo: true,
-                ..Overrides::default()
-            };
-            Config::from_toml(&text, overrides).map_err(|error| error.to_string())
-        };
-        assert_eq!(load(256).unwrap().rules("demo").history_bytes_max, 64 * MIB);
-        assert_eq!(load(130).unwrap().rules("demo").history_bytes_max, MIB);
-        assert!(load(128).unwrap_err().starts_with("history_bytes_max"));
-    }
-
-    #[test]
-    fn two_hubs_with_the_default_limit_fit_into_any_memory_and_a_third_is_checked() {
-        let two_hubs = format!("{ROOMS}\nhubs.a.{ROOMS}");
-        let load = |mib: u64, text: &str| {
-            load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB))
-        };
-        for (memory_mib, history_mib) in
-            [(4, 1), (63, 8), (64, 16), (255, 32), (256, 64), (4096, 64)]
-        {
-            let rules = load(memory_mib, &two_hubs).unwrap().rules("a");
-            assert_eq!(
-                rules.history_bytes_max,
-                history_mib * MIB,
-                "{memory_mib} MiB"
-            );
-        }
-        let three_hubs = format!("{two_hubs}\nhubs.b.{ROOMS}");
-        assert!(
-            load(64, &three_hubs)
-                .unwrap_err()
-                .starts_with("history_bytes_max")
-        );
-    }
-
-    #[test]
-    fn the_error_for_too_much_history_names_the_highest_limit_that_fits() {
+    fn the_default_limit_suits_any_memory_and_any_number_of_hubs() {
         let hubs = String::from_iter((0..50).map(|n| format!("hubs.h{n}.{ROOMS}\n")));
-        let load = |mib: u64, setting: &str| {
-            let memory = format!("message_memory_bytes_max = {}", mib * MIB);
-            load(&format!("{memory}\n{setting}\n{hubs}"))
-        };
-        for (own_limit, mib) in [("", 10), ("hubs.h0.history_bytes_max = 268435456", 5)] {
-            let setting = |mib: u64| format!("history_bytes_max = {}", mib * MIB);
-            let message = load(1024, own_limit).unwrap_err();
+        for mib in [4, 64, 4096] {
+            let text = format!("message_memory_bytes_max = {}\n{ROOMS}\n{hubs}", mib * MIB);
+            let config = load(&text).unwrap();
+            assert_eq!(config.rules("h0").history_bytes_max, 64 * MIB);
+            assert_eq!(config.warnings(), []);
+        }
+    }
+
+    #[test]
+    fn a_limit_that_is_raised_beyond_the_pool_is_refused() {
+        for key in ["history_bytes_max", "hubs.a.history_bytes_max"] {
+            let load = |bytes: u64| {
+                let memory = format!("message_memory_bytes_max = {}", 256 * MIB);
+                load(&format!("{memory}\n{ROOMS}\n{key} = {bytes}"))
+            };
+            assert!(load(128 * MIB).is_ok());
+            let message = load(128 * MIB + 1).unwrap_err();
             assert!(
-                message.contains(&format!("set {},", setting(mib))),
+                message.contains("raise message_memory_bytes_max"),
                 "{message}"
             );
-            assert!(load(1024, &format!("{own_limit}\n{}", setting(mib))).is_ok());
-            assert!(load(1024, &format!("{own_limit}\n{}", setting(mib + 1))).is_err());
         }
-        let message = load(64, "").unwrap_err();
-        assert!(message.contains("give fewer hubs history"), "{message}");
     }
 
     #[test]

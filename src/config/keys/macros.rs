@@ -4,6 +4,9 @@
 //! after the default are optional. `range` gives the valid values, and `example` a value to show in the
 //! documentation. A `reloadable` key can change without a restart of the gateway.
 
+use std::any::Any;
+use std::path::{Path, PathBuf};
+
 use schemars::Schema;
 use serde_json::Value;
 
@@ -11,6 +14,20 @@ use serde_json::Value;
 pub(in crate::config) trait Table {
     /// Copies the values of the keys that are declared `reloadable` from `source`.
     fn copy_reloadable_keys(&mut self, source: &Self);
+
+    /// Copies the value of the key `name` from `source`. Does nothing if the table has no such key.
+    fn copy_key(&mut self, name: &str, source: &Self);
+
+    /// Returns the keys that are set to a path, each with that path.
+    fn paths(&self) -> Vec<(&'static str, &Path)>;
+}
+
+/// Returns the path in a key's value, if the key's type is `PathBuf` or `Option<PathBuf>`.
+pub(super) fn as_path(value: &dyn Any) -> Option<&Path> {
+    match value.downcast_ref::<Option<PathBuf>>() {
+        Some(optional) => optional.as_deref(),
+        None => value.downcast_ref().map(PathBuf::as_path),
+    }
 }
 
 /// Defines the struct for one TOML table, with its defaults and its JSON Schema.
@@ -50,6 +67,17 @@ macro_rules! table {
                 $($(if $reloadable {
                     self.$key.clone_from(&source.$key);
                 })?)*
+            }
+
+            fn copy_key(&mut self, name: &str, source: &Self) {
+                $(if name == stringify!($key) {
+                    self.$key.clone_from(&source.$key);
+                })*
+            }
+
+            fn paths(&self) -> Vec<(&'static str, &std::path::Path)> {
+                let values = [$((stringify!($key), $crate::config::keys::macros::as_path(&self.$key))),*];
+                values.into_iter().filter_map(|(key, path)| Some((key, path?))).collect()
             }
         }
     };

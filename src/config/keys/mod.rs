@@ -20,7 +20,7 @@
 //! - `reloadable` lets the key change without a restart. Code must then read it from `ActiveConfig`.
 //!
 //! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. Its
-//! declaration can't have an `example`. Read its value with [`Config::hub`]. If the protocol crate needs the
+//! declaration can't have an `example`. Read its value with [`Config::hub`]. If the core needs the
 //! value, pass it on in `engine::hub_config`, or in [`Config::rules`] if the key is a hub rule.
 //!
 //! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an
@@ -61,7 +61,8 @@ pub use memory::machine_memory_bytes;
 pub use oidc::{KeySource, Oidc, TokenUse};
 pub use presence::Presence;
 pub use rules::{
-    DEMO_GUARD_HUBS, DEMO_HUB, DEMO_HUBS, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes,
+    DEMO_GUARD_HUBS, DEMO_HUB, DEMO_HUBS, DEMO_SMALL_HUB, RETRY_GUARD_FLAG_SECONDS,
+    describe_rule_changes,
 };
 pub(super) use tasks::TASKS;
 
@@ -333,6 +334,29 @@ config_tables! {
         /// also takes 128 KiB of kernel memory.
         http_connections_max: usize = 2048, range: 1..=1_000_000;
 
+        /// Maximum number of sockets in the gateway: WebSockets, Server-Sent Events, HTTP connections,
+        /// unfinished handshakes and connections to event handlers together. On Linux, the default is one socket
+        /// for each 32 KiB of the container's or machine's memory, which makes 32,768 for 1 GiB. A reader of
+        /// Server-Sent Events takes 96 KiB of that. On other systems, there is no default.
+        ///
+        /// The gateway's open files count towards this number too. If the operating system's limit on open
+        /// files is lower, that limit applies instead. The gateway keeps about a tenth of the lower limit for
+        /// resumes, HTTP requests and the health check.
+        ///
+        /// Danger: `message_memory_bytes_max` does not cover the memory of idle sockets. With too many of them,
+        /// the operating system kills the gateway.
+        sockets_max: Option<u64> = None, range: 256..=100_000_000, example: 100_000;
+
+        /// Maximum number of `connect` calls that the gateway normally makes at once to each event handler
+        /// (webhook). Further clients wait in the gateway. While the handler is overloaded, the gateway makes
+        /// fewer calls. While some calls hang and others succeed, it makes more.
+        ///
+        /// Raise this number if your handler is slow, but can work on many calls at once. With the default, a
+        /// handler that needs 2 seconds for a call admits 64 clients a second.
+        ///
+        /// Danger: after an outage, your handler gets this many calls at once from each gateway.
+        connect_calls_max: usize = 128, range: 4..=4096;
+
         /// Maximum number of connections from one IPv4 address or one IPv6 /64 network, including WebSockets.
         /// The gateway immediately closes any further connection from there. By default, there is no limit.
         ///
@@ -466,8 +490,8 @@ config_tables! {
         /// is 1 GiB, or 32 MiB if the log is in memory. Whatever you set, the gateway uses at most an eighth of
         /// each of these: the disk's size, `hub_log_bytes_max`, and NATS's storage limit.
         ///
-        /// This key is a hub rule, which means that each hub stores its value. If you lower the value, confirm
-        /// the change with `oncewire rules apply`.
+        /// This key is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If
+        /// you lower the value, the change waits until you confirm it with `oncewire rules apply`.
         ///
         /// Experimental: a later version may change or remove this key.
         ///
@@ -481,20 +505,15 @@ config_tables! {
         /// logs a warning. If one publisher or group holds more than an eighth of the limit, the gateway drops
         /// its messages first.
         ///
-        /// The default is 64 MiB. If a quarter of `message_memory_bytes_max` is less than that, the default is
-        /// that quarter, rounded down to a power of two. So set this key yourself if the gateways of a cluster
-        /// have different amounts of memory, and some have less than 1 GiB.
+        /// The history of all hubs together may use half as much memory as `message_memory_bytes_max`, on top of
+        /// that limit. While that memory is full, new messages make the largest hubs drop their oldest. You can't
+        /// raise this key beyond that amount.
         ///
-        /// This key is a hub rule, which means that each hub stores its value. If you lower the value, confirm
-        /// the change with `oncewire rules apply`.
-        ///
-        /// Cost: each hub that has a `history` rule may use this much memory, on top of
-        /// `message_memory_bytes_max`. The sum over all hubs may be at most half of `message_memory_bytes_max`.
-        /// When the gateway checks that sum, it treats all hubs that inherit both `history` and
-        /// `history_bytes_max` as a single hub. The gateway warns you if `hubs_max` allows more such hubs than
-        /// would fit.
+        /// This key is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If
+        /// a lower value would delete messages, the change waits until you confirm it with
+        /// `oncewire rules apply`.
         #[schemars(extend("x-hub-override" = true))]
-        history_bytes_max: Option<u64> = None, range: MIB..=512 * MIB, example: 67_108_864, reloadable: true;
+        history_bytes_max: u64 = history::DEFAULT_HISTORY_BYTES, range: MIB..=512 * MIB, reloadable: true;
 
         /// The groups that keep their last messages (history) for clients that join later. Write one
         /// `[[history]]` section for each pattern of group names. If several sections match a group, the first
@@ -504,8 +523,8 @@ config_tables! {
         /// the general sections for that hub. To turn history off for one hub, set `history = []` in that hub's
         /// section.
         ///
-        /// The history sections are hub rules, which means that each hub stores them. If you remove, reorder or
-        /// change a pattern, or lower a limit, confirm the change with `oncewire rules apply`.
+        /// The history sections are hub rules, which means that each hub stores them. If a change would
+        /// delete messages, confirm it with `oncewire rules apply`.
         ///
         /// Cost: each hub that has a history rule uses up to `history_bytes_max` of memory.
         #[schemars(extend("x-hub-override" = true), length(max = 100))]
@@ -640,7 +659,8 @@ config_tables! {
         /// session resumes, the gateway recognizes such a request, and does not execute it twice.
         ///
         /// Azure's synchronous Python SDK needs the value 60, and Azure's other SDKs need 10. The value 0 turns
-        /// the retry guard off. This key is a hub rule, which means that each hub stores its value.
+        /// the retry guard off. This key is a hub rule: the hub stores the value with its data, so that all
+        /// gateways agree on it.
         ///
         /// Cost: up to one WebSocket ping a second for each socket that publishes.
         ///
@@ -656,13 +676,15 @@ config_tables! {
         /// The hub compares a message id only with earlier ids of the same owner, such as the same user. So two
         /// users can use the same id for different messages.
         ///
-        /// This key is a hub rule, which means that each hub stores its value. If you turn the key off, confirm
-        /// the change with `oncewire rules apply`.
+        /// This key is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If
+        /// you turn the key off while the hub remembers ids, the change waits until you confirm it with
+        /// `oncewire rules apply`.
         message_ids: bool = true, reloadable: true;
 
         /// How long a hub remembers a message id to detect duplicates, in seconds. See `message_ids`. This key
-        /// is a hub rule, which means that each hub stores its value. If you lower the value, confirm the
-        /// change with `oncewire rules apply`.
+        /// is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If you
+        /// lower the value while the hub remembers ids, the change waits until you confirm it with
+        /// `oncewire rules apply`.
         ///
         /// A hub remembers the ids of REST requests (see `idempotency`) for the same time, but for at least 300
         /// seconds. The time in a request's header `Repeatability-First-Sent` may be at most that far in the
@@ -671,8 +693,9 @@ config_tables! {
 
         /// Maximum number of message ids that a hub remembers to detect duplicates. At the limit, the hub
         /// forgets the oldest ids of the publisher that has the most ids, and the gateway logs a warning. This
-        /// key is a hub rule, which means that each hub stores its value. If you lower the value, confirm the
-        /// change with `oncewire rules apply`.
+        /// key is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If you
+        /// lower the value while the hub remembers ids, the change waits until you confirm it with
+        /// `oncewire rules apply`.
         ///
         /// A hub also remembers this many ids of REST requests (see `idempotency`), but at least 100,000 and at
         /// most 1,000,000.
@@ -686,9 +709,9 @@ config_tables! {
         message_id_messages_max: u32 = 100_000, range: 1000..=10_000_000, reloadable: true;
 
         /// How long a hub keeps its log, so that your server can read earlier messages of any group through the
-        /// REST API. The value is in seconds, and 0 turns this feature off. This key is a hub rule, which means
-        /// that each hub stores its value. If you lower the value, confirm the change with
-        /// `oncewire rules apply`.
+        /// REST API. The value is in seconds, and 0 turns this feature off. This key is a hub rule: the hub
+        /// stores the value with its data, so that all gateways agree on it. If you lower the value, the change
+        /// waits until you confirm it with `oncewire rules apply`.
         ///
         /// Experimental: a later version may change or remove this key.
         ///
@@ -747,10 +770,20 @@ config_tables! {
 impl Config {
     /// Returns the top-level settings with the hub's overrides applied. `name` is case-insensitive.
     pub fn hub(&self, name: &str) -> HubSettings {
-        match self.hub_section(name) {
+        let mut settings = match self.hub_section(name) {
             Some(overrides) => HubSettings::resolve(self, overrides),
             None => HubSettings::resolve(self, &HubOverrides::default()),
+        };
+        if self.is_small_demo_hub(name) {
+            settings.outbox_messages_max = 100;
+            settings.session_retention_seconds = 3;
         }
+        settings
+    }
+
+    /// Returns true if the demo is on, and `name` is [`DEMO_SMALL_HUB`] in any case.
+    fn is_small_demo_hub(&self, name: &str) -> bool {
+        self.demo && name.eq_ignore_ascii_case(DEMO_SMALL_HUB)
     }
 
     /// Returns a hub's `[hubs."name"]` section, if it has one. `name` is case-insensitive.

@@ -1,6 +1,6 @@
 //! Settings for presence: messages to companion groups, and events to handlers.
 
-use oncewire_protocol::log::{PresenceEventRule, PresenceRule};
+use oncewire_core::log::{PresenceEventRule, PresenceRule};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +79,7 @@ fn default_members_max() -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::{PresenceKind, Rules};
+    use oncewire_core::log::{PresenceKind, Rules};
 
     use super::*;
     use crate::config::{Overrides, describe_rule_changes};

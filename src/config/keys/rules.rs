@@ -2,7 +2,7 @@
 //! take effect only once they are written to the hub's log. The general rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
-use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceRule, Rules};
+use oncewire_core::log::{HistoryRule, MessageIdRules, PresenceRule, Rules};
 use sha2::{Digest, Sha256};
 
 use super::Config;
@@ -18,11 +18,17 @@ pub const DEMO_HUB: &str = "demo";
 /// is off in the first and on in the second, regardless of `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
-/// All hubs of the demo page.
-pub const DEMO_HUBS: [&str; 3] = [DEMO_HUB, DEMO_GUARD_HUBS[0], DEMO_GUARD_HUBS[1]];
+/// The hub in which the demo page overflows an outbox, and lets a session expire. While the demo is on, its limits are so
+/// small that this takes seconds. Only its groups `kept.*` have history, so that the page can also show a gap.
+pub const DEMO_SMALL_HUB: &str = "demo_small";
 
-/// The smallest `history_bytes_max` that `add_demo_rules` gives a hub, however little memory is left.
-const DEMO_HISTORY_BYTES_MIN: u64 = 64 * 1024;
+/// All hubs of the demo page.
+pub const DEMO_HUBS: [&str; 4] = [
+    DEMO_HUB,
+    DEMO_GUARD_HUBS[0],
+    DEMO_GUARD_HUBS[1],
+    DEMO_SMALL_HUB,
+];
 
 impl Config {
     /// Returns the general rules with the hub's overrides applied. `hub` is case-insensitive.
@@ -51,41 +57,15 @@ impl Config {
             presence: self.presence_rules(hub),
             presence_events: self.presence_event_rules(hub),
         };
-        if self.all_hubs_have_history_and_presence
+        if self.is_small_demo_hub(hub) {
+            rules.history = vec![demo_history_rule("kept.*")];
+            rules.history_bytes_max = self.hub_history_bytes_max(hub);
+        } else if self.all_hubs_have_history_and_presence
             || self.demo && hub.eq_ignore_ascii_case(DEMO_HUB)
         {
-            self.add_demo_rules(&mut rules, self.hub_history_bytes_max(hub));
+            add_demo_rules(&mut rules, self.hub_history_bytes_max(hub));
         }
         rules
-    }
-
-    /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule.
-    ///
-    /// The added history is limited to `history_bytes_max`. All hubs share one allowance of memory for
-    /// history. If the history rules of the configuration file leave too little of it, the limit is lowered
-    /// to fit, so that the demo also starts on a small machine.
-    fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
-        let groups = "**".to_owned();
-        if rules.history.is_empty() {
-            let spare_bytes = self
-                .history_memory_bytes_max()
-                .saturating_sub(self.file_history_memory_bytes(1));
-            rules.history_bytes_max = history_bytes_max
-                .min(spare_bytes)
-                .max(DEMO_HISTORY_BYTES_MIN);
-            let groups = groups.clone();
-            rules.history = vec![HistoryRule {
-                groups,
-                messages_max: 1000,
-                seconds: 86_400,
-            }];
-        }
-        if rules.presence.is_empty() {
-            rules.presence = vec![PresenceRule {
-                groups,
-                members_max: 1000,
-            }];
-        }
     }
 
     /// Returns pairs of a hub name and its rules: first the general rules, with an empty name, and then each
@@ -111,6 +91,28 @@ impl Config {
         let mut hash = [0; 8];
         hash.copy_from_slice(&digest.finalize()[..8]);
         u64::from_be_bytes(hash)
+    }
+}
+
+/// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule.
+fn add_demo_rules(rules: &mut Rules, history_bytes_max: u64) {
+    if rules.history.is_empty() {
+        rules.history_bytes_max = history_bytes_max;
+        rules.history = vec![demo_history_rule("**")];
+    }
+    if rules.presence.is_empty() {
+        rules.presence = vec![PresenceRule {
+            groups: "**".to_owned(),
+            members_max: 1000,
+        }];
+    }
+}
+
+fn demo_history_rule(groups: &str) -> HistoryRule {
+    HistoryRule {
+        groups: groups.to_owned(),
+        messages_max: 1000,
+        seconds: 86_400,
     }
 }
 
@@ -237,15 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn the_hub_of_the_demo_gets_history_and_presence_within_the_memory_limit() {
-        let config = load("message_memory_bytes_max = 8388608");
+    fn the_hub_of_the_demo_gets_history_and_presence() {
         let config = Config {
             demo: true,
-            ..config
+            ..load("")
         };
         assert_eq!(
             describe_rule_changes(&Rules::default(), &config.rules("Demo")),
-            "history_bytes_max: (off) -> 2097152, history[0].groups: (off) -> **, \
+            "history_bytes_max: (off) -> 67108864, history[0].groups: (off) -> **, \
              history[0].messages_max: (off) -> 1000, history[0].seconds: (off) -> 86400, \
              presence[0].groups: (off) -> **, presence[0].members_max: (off) -> 1000"
         );
@@ -290,7 +291,7 @@ mod tests {
                 .any(|warning| matches!(warning, ConfigWarning::MessageIdMemory { .. }))
         };
         let ids = |count: usize| format!("message_id_messages_max = {count}");
-        let fitting = (32 << 20) / oncewire_protocol::hub::MESSAGE_ID_BYTES;
+        let fitting = (32 << 20) / oncewire_core::hub::MESSAGE_ID_BYTES;
         assert!(!warns(&ids(fitting)));
         assert!(warns(&ids(fitting + 1)));
         assert!(warns(&format!(

@@ -102,7 +102,9 @@ pub(in crate::config) const TASKS: &[Task] = &[
             "message_memory_bytes_max",
             "sessions_max",
             "hubs_max",
+            "sockets_max",
             "http_connections_max",
+            "connect_calls_max",
         ],
     },
     Task {

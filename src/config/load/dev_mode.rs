@@ -16,7 +16,7 @@ pub enum DevMode {
 }
 
 impl DevMode {
-    /// The keys of a file that have no effect. The last four would let other hosts and their pages in.
+    /// The keys that have no effect in a file or a variable. The last four would let other hosts and their pages in.
     pub const IGNORED_KEYS: [&str; 6] = [
         "access_key",
         "admin_key",

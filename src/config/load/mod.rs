@@ -8,6 +8,7 @@ mod dev_mode;
 mod overrides;
 mod parse;
 mod unknown_key;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +19,7 @@ pub use overrides::{
     DefaultArgs, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
 };
 use parse::parse;
-pub use unknown_key::variable_advice;
+pub use variables::Variables;
 
 impl Config {
     /// Reads the file, if any, applies `overrides` and the defaults, and validates the result.
@@ -75,16 +76,11 @@ impl Config {
     }
 
     /// Loads the configuration for a command-line tool that only looks up an address or a directory in it.
-    /// `defaults` has the values for keys that the file does not set. No value is checked.
+    /// Only the paths are checked.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or parsed.
-    pub fn load_for_lookup(
-        file: Option<&Path>,
-        defaults: &DefaultArgs,
-    ) -> Result<Self, ConfigError> {
-        let mut overrides = Overrides::default();
-        overrides.storage.defaults = defaults.clone();
+    /// Fails if the file or a variable cannot be read or parsed, or a path is refused.
+    pub fn load_for_lookup(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         load_unchecked(file, overrides)
     }
 
@@ -92,7 +88,6 @@ impl Config {
     /// shown.
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
-        self.history_bytes_max = Some(self.hub_history_bytes_max(""));
         self.drain_seconds = Some(self.drain_duration().as_secs());
         match self.node() {
             Some(node) => {
@@ -109,7 +104,7 @@ impl Config {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn read_file(path: &Path) -> Result<String, ConfigError> {
-        std::fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
+        crate::text::read(path).map_err(|source| ConfigError::Unreadable {
             path: path.to_owned(),
             source,
         })
@@ -122,15 +117,24 @@ impl Config {
     pub fn from_toml(text: &str, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = parse(text)?;
         config.hubs = lowercase_hub_names(config.hubs)?;
-        overrides.apply(&mut config, text);
-        let flat = config.flatten()?;
+        let variables = overrides.variables.clone();
+        variables.check_names(text)?;
+        overrides.apply(&mut config, text)?;
+        config
+            .check_for_gateway()
+            .map_err(|error| variables.name_in(error))?;
+        Ok(config)
+    }
+
+    fn check_for_gateway(&self) -> Result<(), ConfigError> {
+        let flat = self.flatten()?;
         flat.check_secrets(|_| true)?;
-        config.check()?;
+        self.check()?;
         // Refuse values that contain credentials, such as a URL with a password, because they could be
         // logged. The `nats_*` keys are exempt unless the store is NATS: the gateway then ignores them, so
         // only `oncewire config show` prints them, and it masks credentials.
-        flat.check_credentials(|key| config.store == Store::Nats || !key.starts_with("nats_"))?;
-        Ok(config)
+        flat.check_credentials(|key| self.store == Store::Nats || !key.starts_with("nats_"))?;
+        self.check_paths()
     }
 }
 
@@ -139,11 +143,15 @@ fn read_optional_file(file: Option<&Path>) -> Result<String, ConfigError> {
     file.map_or(Ok(String::new()), Config::read_file)
 }
 
-/// Reads the file and applies `overrides`, without validating the result.
+/// Reads the file and applies `overrides`, and validates only the paths.
 fn load_unchecked(file: Option<&Path>, overrides: Overrides) -> Result<Config, ConfigError> {
     let text = read_optional_file(file)?;
     let mut config = parse(&text)?;
-    overrides.apply(&mut config, &text);
+    let variables = overrides.variables.clone();
+    overrides.apply(&mut config, &text)?;
+    config
+        .check_paths()
+        .map_err(|error| variables.name_in(error))?;
     Ok(config)
 }
 

@@ -1,4 +1,4 @@
-//! The flags and environment variables that override settings. The comments on their fields are the help texts.
+//! The flags that override settings. The comments on their fields are the help texts.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -8,54 +8,55 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use url::Url;
 
-use super::DevMode;
+use super::{DevMode, Variables};
 use crate::config::{
-    AllowedOrigin, Config, Durability, RETRY_GUARD_FLAG_SECONDS, Secret, Store,
+    AllowedOrigin, Config, ConfigError, Durability, RETRY_GUARD_FLAG_SECONDS, Secret, Store,
     parse_listen_address, parse_public_url,
 };
 
-/// Settings from the command line and the environment. They take precedence over the configuration file. A
-/// field that is `None`, false or empty overrides nothing. The commands fill in the skipped fields.
+/// Settings from the command line and the environment. Both take precedence over the configuration file, and
+/// flags over `variables`. A field that is `None`, false or empty overrides nothing. The commands fill in the
+/// skipped fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct Overrides {
     /// Address and port for plain HTTP; port 0 picks a free port [default: 127.0.0.1:7080, none with TLS]
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_LISTEN", value_parser = parse_listen_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
     /// Certificate chain for HTTPS, in PEM. The gateway reloads the file when it changes
-    #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_CERT")]
+    #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
 
     /// Private key for --tls-cert, in PEM
-    #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_KEY")]
+    #[arg(long, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
     /// Serve HTTPS with a self-signed certificate that is stored in the data directory. Your clients must trust
     /// this certificate
-    #[arg(long, env = "ONCEWIRE_TLS_SELF_SIGNED", value_parser = BoolishValueParser::new())]
+    #[arg(long)]
     pub tls_self_signed: bool,
 
     /// Address and port for HTTPS; port 0 picks a free port [default: 127.0.0.1:8443]
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_TLS_LISTEN", value_parser = parse_listen_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address)]
     pub tls_listen: Option<SocketAddr>,
 
     /// Address and port of a separate listener for health checks, metrics and the admin dashboard; port 0 picks
     /// a free port [default: none]
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN")]
+    #[arg(long, value_name = "ADDRESS:PORT")]
     pub admin_listen: Option<SocketAddr>,
 
     /// Key that turns on and protects the admin dashboard at --admin-listen. It must have at least 32 bytes.
-    /// Prefer the environment variable, because other users of the machine can see the command line
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = parse_secret)]
+    /// Prefer ONCEWIRE_ADMIN_KEY, because other users of the machine can see the command line
+    #[arg(long, value_name = "KEY", value_parser = parse_secret)]
     pub admin_key: Option<Secret>,
 
     /// The secret key that signs access tokens (at least 32 bytes), or {file:PATH} to read the key from a file.
-    /// Prefer the environment variable, because other users of the machine can see the command line
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = parse_secret)]
+    /// Prefer ONCEWIRE_ACCESS_KEY, because other users of the machine can see the command line
+    #[arg(long, value_name = "KEY", value_parser = parse_secret)]
     pub access_key: Option<Secret>,
 
     /// A second access key that the gateway also accepts, so that you can rotate keys
-    #[arg(long = "secondary-key", value_name = "KEY", env = "ONCEWIRE_SECONDARY_KEY", hide_env_values = true, value_parser = parse_secret)]
+    #[arg(long = "secondary-key", value_name = "KEY", value_parser = parse_secret)]
     pub secondary_access_key: Option<Secret>,
 
     /// The store.
@@ -70,7 +71,6 @@ pub struct Overrides {
     #[arg(
         long = "public-url",
         value_name = "URL",
-        env = "ONCEWIRE_PUBLIC_URL",
         value_delimiter = ',',
         value_parser = parse_public_url
     )]
@@ -79,12 +79,7 @@ pub struct Overrides {
     /// Origin from which browsers may connect, or * for any origin. Repeat the flag or use commas for several
     /// [default: any origin for clients with a token, and only the gateway's own origin for clients without
     /// one]
-    #[arg(
-        long = "allowed-origin",
-        value_name = "ORIGIN",
-        env = "ONCEWIRE_ALLOWED_ORIGIN",
-        value_delimiter = ','
-    )]
+    #[arg(long = "allowed-origin", value_name = "ORIGIN", value_delimiter = ',')]
     pub allowed_origins: Vec<AllowedOrigin>,
 
     /// Also serve the demo page at /. Anyone who can reach it gets access tokens for the demo's hubs
@@ -102,9 +97,21 @@ pub struct Overrides {
     /// The cluster settings.
     #[arg(skip)]
     pub cluster: NodeArgs,
+
+    /// The settings in environment variables.
+    #[arg(skip)]
+    pub variables: Variables,
 }
 
 impl Overrides {
+    /// Returns the overrides that consist of this process's environment variables.
+    pub fn from_env() -> Self {
+        Self {
+            variables: Variables::from_env(),
+            ..Self::default()
+        }
+    }
+
     /// Rereads the secrets that were given as references, such as `{file:PATH}`, and returns the updated
     /// overrides.
     pub fn with_reloaded_secrets(mut self) -> Self {
@@ -123,8 +130,12 @@ impl Overrides {
 
     /// Replaces the values in `config` with the overrides that are set. `text` is the contents of the file
     /// that `config` was parsed from.
-    pub(super) fn apply(self, config: &mut Config, text: &str) {
+    ///
+    /// # Errors
+    /// Fails if a variable can't be parsed.
+    pub(super) fn apply(self, config: &mut Config, text: &str) -> Result<(), ConfigError> {
         self.storage.defaults.apply(config, text);
+        self.variables.apply(config)?;
         replace(&mut config.listen, self.listen);
         replace(&mut config.admin_listen, self.admin_listen);
         replace(&mut config.admin_key, self.admin_key);
@@ -146,6 +157,7 @@ impl Overrides {
         if let Some(mode) = self.dev_mode {
             mode.apply(config);
         }
+        Ok(())
     }
 }
 
@@ -153,20 +165,20 @@ impl Overrides {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct StorageArgs {
     /// Where the gateway stores sessions and messages [default: disk]
-    #[arg(long, value_enum, value_name = "STORE", env = "ONCEWIRE_STORE")]
+    #[arg(long, value_enum, value_name = "STORE")]
     pub store: Option<Store>,
 
     /// Directory in which the gateway stores its data on disk. It is created if needed [default: ./data, or
     /// ./.oncewire for dev]
-    #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
+    #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
     /// How safely the gateway stores a message before it acknowledges the message. Applies to the disk store
     /// [default: sync]
-    #[arg(long, value_enum, value_name = "LEVEL", env = "ONCEWIRE_DURABILITY")]
+    #[arg(long, value_enum, value_name = "LEVEL")]
     pub durability: Option<Durability>,
 
-    /// The values for keys that neither a flag nor the file sets.
+    /// The values for keys that no flag, variable or file sets.
     #[command(flatten)]
     pub defaults: DefaultArgs,
 }
@@ -193,6 +205,13 @@ pub struct DefaultArgs {
 }
 
 impl DefaultArgs {
+    /// Returns the overrides that consist of these defaults and this process's environment variables.
+    pub fn with_env(&self) -> Overrides {
+        let mut overrides = Overrides::from_env();
+        overrides.storage.defaults = self.clone();
+        overrides
+    }
+
     /// Applies these defaults to `config`, except for the keys that the configuration file sets. `text` is
     /// the contents of that file.
     fn apply(self, config: &mut Config, text: &str) {
@@ -215,7 +234,7 @@ impl DefaultArgs {
 pub struct RuleArgs {
     /// Publish a message only once if one of Azure's SDKs sends it again because the acknowledgement was lost.
     /// The gateway may then also drop an identical message that a client sends on purpose right after a
-    /// reconnect. Sets retry_guard_seconds to 10
+    /// reconnect. Sets retry_guard_seconds to 10, unless that is higher
     #[arg(
         id = "retry_guard_seconds",
         long = "retry-guard",
@@ -228,7 +247,7 @@ pub struct RuleArgs {
 impl RuleArgs {
     fn apply(self, config: &mut Config) {
         if self.retry_guard {
-            config.retry_guard_seconds = RETRY_GUARD_FLAG_SECONDS;
+            config.retry_guard_seconds = config.retry_guard_seconds.max(RETRY_GUARD_FLAG_SECONDS);
         }
     }
 }
@@ -239,7 +258,7 @@ impl RuleArgs {
 pub struct NodeArgs {
     /// Name of this gateway. The name must be unique in the cluster, and stay the same across restarts
     /// [default: the host name]
-    #[arg(long, value_name = "NAME", env = "ONCEWIRE_NODE_NAME")]
+    #[arg(long, value_name = "NAME")]
     pub node_name: Option<String>,
 
     /// The connection to NATS.
@@ -248,17 +267,17 @@ pub struct NodeArgs {
 
     /// Allow the gateway to start without --nats-monitor-url. The gateway then can't detect a NATS server that
     /// does not sync to disk
-    #[arg(long, env = "ONCEWIRE_ALLOW_UNCHECKED_SYNC", value_parser = BoolishValueParser::new())]
+    #[arg(long)]
     pub allow_unchecked_sync: bool,
 
     /// Secret that signs reconnection tokens, with which clients resume their sessions. All gateways must have
     /// the same secret [default: generated, and kept in the gateway's store]
-    #[arg(long, value_name = "SECRET", env = "ONCEWIRE_RECONNECTION_SECRET", hide_env_values = true, value_parser = parse_secret)]
+    #[arg(long, value_name = "SECRET", value_parser = parse_secret)]
     pub reconnection_secret: Option<Secret>,
 
     /// Time over which the gateway gradually disconnects its clients when it shuts down [default: 20 in a
     /// cluster, else 0]
-    #[arg(long, value_name = "SECONDS", env = "ONCEWIRE_DRAIN_SECONDS")]
+    #[arg(long, value_name = "SECONDS")]
     pub drain_seconds: Option<u64>,
 }
 
@@ -276,56 +295,45 @@ impl NodeArgs {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct NatsArgs {
     /// URL of a NATS server, such as nats://n1:4222. Repeat the flag or use commas for several
-    #[arg(
-        long = "nats-url",
-        value_name = "URL",
-        env = "ONCEWIRE_NATS_URL",
-        hide_env_values = true,
-        value_delimiter = ','
-    )]
+    #[arg(long = "nats-url", value_name = "URL", value_delimiter = ',')]
     pub nats_urls: Vec<String>,
 
     /// Credentials file for NATS
-    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_CREDENTIALS")]
+    #[arg(long, value_name = "FILE")]
     pub nats_credentials: Option<PathBuf>,
 
     /// User name for NATS
-    #[arg(long, value_name = "USER", env = "ONCEWIRE_NATS_USER")]
+    #[arg(long, value_name = "USER")]
     pub nats_user: Option<String>,
 
-    /// Password for --nats-user. Prefer the environment variable, because other users of the machine can see
+    /// Password for --nats-user. Prefer ONCEWIRE_NATS_PASSWORD, because other users of the machine can see
     /// the command line
-    #[arg(long, value_name = "PASSWORD", env = "ONCEWIRE_NATS_PASSWORD", hide_env_values = true, value_parser = parse_secret)]
+    #[arg(long, value_name = "PASSWORD", value_parser = parse_secret)]
     pub nats_password: Option<Secret>,
 
     /// CA certificate for the NATS servers, in PEM
-    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CA")]
+    #[arg(long, value_name = "FILE")]
     pub nats_tls_ca: Option<PathBuf>,
 
     /// Client certificate chain for NATS, in PEM
-    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_CERT")]
+    #[arg(long, value_name = "FILE")]
     pub nats_tls_cert: Option<PathBuf>,
 
     /// Private key for --nats-tls-cert, in PEM
-    #[arg(long, value_name = "FILE", env = "ONCEWIRE_NATS_TLS_KEY")]
+    #[arg(long, value_name = "FILE")]
     pub nats_tls_key: Option<PathBuf>,
 
     /// Number of NATS servers that store each stream [default: 3]
-    #[arg(long, value_name = "COUNT", env = "ONCEWIRE_NATS_REPLICAS")]
+    #[arg(long, value_name = "COUNT")]
     pub nats_replicas: Option<u8>,
 
     /// Prefix of the cluster's NATS subjects and streams [default: ow]
-    #[arg(long, value_name = "PREFIX", env = "ONCEWIRE_NATS_PREFIX")]
+    #[arg(long, value_name = "PREFIX")]
     pub nats_prefix: Option<String>,
 
     /// Monitoring URL of a NATS server, such as http://n1:8222. The gateway uses the URL to check that the
     /// server syncs to disk. Repeat the flag or use commas for several
-    #[arg(
-        long = "nats-monitor-url",
-        value_name = "URL",
-        env = "ONCEWIRE_NATS_MONITOR_URL",
-        value_delimiter = ','
-    )]
+    #[arg(long = "nats-monitor-url", value_name = "URL", value_delimiter = ',')]
     pub nats_monitor_urls: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Suggestions for unknown configuration keys and misspelt environment variables.
+//! Suggestions for unknown configuration keys.
 
 use crate::config::Config;
 
@@ -42,9 +42,6 @@ const AZURE_KEY_ADVICE: &[(&str, &str)] = &[
     ("eventListeners", "this version has no event listeners"),
 ];
 
-/// The prefix of the gateway's environment variables.
-const VARIABLE_PREFIX: &str = "ONCEWIRE_";
-
 /// The minimum similarity for a suggestion: one minus the edit distance divided by the longer name's length.
 const SIMILARITY_MIN: f64 = 0.6;
 
@@ -58,8 +55,15 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     if is_known(&snake_key) {
         return Some(format!("it is called {snake_key} here"));
     }
-    let hub_keys = &Config::schema()["properties"]["hubs"]["additionalProperties"]["properties"];
-    if is_known("hubs") && hub_keys.get(&snake_key).is_some() {
+    let top_level_keys = &Config::schema()["properties"];
+    if top_level_keys.get(&snake_key).is_some() {
+        // In TOML, a section extends to the next header, whatever the indentation and the empty lines suggest.
+        return Some(format!(
+            "{snake_key} is a top-level key: move it up, above the first line in [brackets]"
+        ));
+    }
+    let hub_keys = &top_level_keys["hubs"]["additionalProperties"]["properties"];
+    if hub_keys.get(&snake_key).is_some() {
         return Some("it belongs to a hub: put it under [hubs.\"name\"]".to_owned());
     }
     let matches_azure_key = |(azure, _): &&(&str, &str)| {
@@ -81,34 +85,9 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     Some(format!("did you mean {suggestion}?"))
 }
 
-/// The environment variable that tells this project's tests where the `nats-server` program is. Gateways
-/// started by the tests inherit it, and must not report it as a misspelling.
-const NATS_SERVER_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
-
-/// Returns the environment variable in `known_names` that `unknown_name` is probably a misspelling of.
-/// Returns `None` if `unknown_name` is in `known_names`, does not start with `ONCEWIRE_`, resembles no known
-/// name, or is `ONCEWIRE_NATS_SERVER`, which this project's tests use.
-pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
-    if known_names.contains(&unknown_name)
-        || unknown_name == NATS_SERVER_VARIABLE
-        || !unknown_name.starts_with(VARIABLE_PREFIX)
-    {
-        return None;
-    }
-    let without_prefix: Vec<_> = known_names
-        .iter()
-        .filter_map(|name| name.strip_prefix(VARIABLE_PREFIX))
-        .collect();
-    let suggestion = most_similar(&unknown_name[VARIABLE_PREFIX.len()..], &without_prefix)?;
-    known_names
-        .iter()
-        .find(|name| name.strip_prefix(VARIABLE_PREFIX) == Some(suggestion))
-        .copied()
-}
-
 /// Returns the known name that is most similar to `unknown_name`, or `None` if its similarity is below
 /// `SIMILARITY_MIN`.
-fn most_similar<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
+pub(super) fn most_similar<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     let similarity = |key: &str| strsim::normalized_damerau_levenshtein(key, unknown_name);
     let suggestion = known_names
         .iter()
@@ -136,7 +115,6 @@ fn snake_case(key: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::variable_advice;
     use crate::config::{Config, Overrides};
 
     fn refusal(text: &str) -> String {
@@ -177,28 +155,6 @@ mod tests {
         }
         let message = refusal("zzz = 1");
         assert!(message.ends_with("unknown key zzz"), "{message}");
-    }
-
-    #[test]
-    fn only_misspelt_variables_get_a_suggestion() {
-        let known_names = ["ONCEWIRE_LISTEN", "ONCEWIRE_ACCESS_KEY", "ONCEWIRE_LOG"];
-        let advice = |name| variable_advice(name, &known_names);
-        assert_eq!(advice("ONCEWIRE_LISTN"), Some("ONCEWIRE_LISTEN"));
-        assert_eq!(advice("ONCEWIRE_LISTEN"), None);
-        assert_eq!(
-            advice("ONCEWIRE_WEBHOOK_SECRET"),
-            None,
-            "a configuration may name it"
-        );
-        assert_eq!(advice("LISTN"), None);
-    }
-
-    #[test]
-    fn the_test_suite_variable_is_not_treated_as_a_misspelling() {
-        assert_eq!(
-            variable_advice("ONCEWIRE_NATS_SERVER", &["ONCEWIRE_NATS_USER"]),
-            None
-        );
     }
 
     #[test]

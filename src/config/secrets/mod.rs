@@ -3,11 +3,12 @@
 //! A secret is configured either literally or as a reference to the place where it is stored:
 //! `{file:PATH}`, `{env:NAME}`, or `{credential:NAME}` for a systemd credential.
 
+mod error;
+mod guessable;
 mod redaction;
 mod reference;
 
 use std::fmt;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
@@ -15,10 +16,12 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
+pub use error::BadSecret;
+use guessable::{refuse_path, refuse_placeholder};
 pub(super) use redaction::redacted;
 pub use redaction::{has_credentials, mask_value};
 pub(super) use reference::SecretReference;
-pub use reference::{BadSecret, SECRET_BYTES_MAX, read_env_var, read_secret_file};
+pub use reference::{SECRET_BYTES_MAX, read_env_var, read_secret_file};
 
 /// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";
@@ -55,12 +58,8 @@ impl Secret {
                 text: reference.read().and_then(refuse_path),
                 source: Some((reference, config_value.to_owned())),
             },
-            None if looks_like_reference(config_value) => Self {
-                text: Err(BadSecret::Misspelt),
-                source: None,
-            },
             None => Self {
-                text: refuse_path(config_value.to_owned()),
+                text: refuse_placeholder(config_value.to_owned()).and_then(refuse_path),
                 source: None,
             },
         }
@@ -89,44 +88,6 @@ impl Secret {
     pub(super) fn has_same_source(&self, other: &Self) -> bool {
         self.source.is_some() && self.source == other.source
     }
-}
-
-/// Returns `secret`, unless it is the path of an existing file, which anybody could guess.
-fn refuse_path(secret: String) -> Result<String, BadSecret> {
-    let text = secret.trim();
-    let path = match (text.strip_prefix("~/"), std::env::home_dir()) {
-        (Some(rest), Some(home)) => home.join(rest),
-        _ => PathBuf::from(text),
-    };
-    let is_path = match path.symlink_metadata() {
-        // A container engine mounts a directory in place of a missing file. But a password is not a path
-        // just because the working directory has a folder of that name.
-        Ok(metadata) => !metadata.is_dir() || text.contains('/'),
-        // In a working directory that we may not search, every relative path fails like this.
-        Err(error) => error.kind() == ErrorKind::PermissionDenied && path.is_absolute(),
-    };
-    if is_path {
-        return Err(BadSecret::Path);
-    }
-    Ok(secret)
-}
-
-/// Returns true if `config_value`, which is not a valid reference, was probably meant to be one. Without this
-/// check, `{flie:/run/secrets/oncewire-access-key}` would be accepted as a literal key that anybody can guess.
-fn looks_like_reference(config_value: &str) -> bool {
-    const STARTS: [&str; 4] = ["file:", "env:", "credential:", "${"];
-    if STARTS.iter().any(|start| config_value.starts_with(start)) {
-        return true;
-    }
-    let unquoted = config_value.trim_start_matches(['"', '\'', ' ']);
-    let Some((kind, _)) = unquoted
-        .strip_prefix('{')
-        .and_then(|inner| inner.split_once(':'))
-    else {
-        return false;
-    };
-    let kind = kind.trim();
-    kind.len() >= 3 && kind.bytes().all(|byte| byte.is_ascii_alphabetic())
 }
 
 /// The serialized form of a value that contains a secret.

@@ -5,11 +5,12 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use super::error::{BadSecret, CREDENTIALS_VARIABLE};
+use super::guessable::refuse_placeholder;
+use crate::config::values::check_path;
+
 /// The maximum size of a secret file, in bytes.
 pub const SECRET_BYTES_MAX: usize = 16 * 1024;
-
-/// The environment variable that systemd sets to the directory of a service's credentials.
-const CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 
 /// The location of a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,36 +21,6 @@ pub enum SecretReference {
     Variable(String),
     /// `{credential:NAME}`: a file in the service's systemd credentials directory.
     Credential(String),
-}
-
-/// An error from reading a secret. It never contains the secret.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadSecret {
-    /// The text looks like a reference but is not a valid one.
-    #[error(
-        "this looks like a misspelt reference: write {{file:PATH}}, {{env:NAME}} or {{credential:NAME}}"
-    )]
-    Misspelt,
-    /// The secret is the path of an existing file.
-    #[error("this is the path of a file, not a secret: to read the file, write {{file:PATH}}")]
-    Path,
-    /// The environment variable with this name is unset, empty or not UTF-8.
-    #[error("the environment variable {0} is not set or is empty")]
-    NoVariable(String),
-    /// The systemd credential with this name is referenced, but `CREDENTIALS_DIRECTORY` is not set.
-    #[error(
-        "{CREDENTIALS_VARIABLE} is not set: add LoadCredential={0}:PATH to the systemd unit, or set the variable to \
-         the directory that holds {0}"
-    )]
-    NoCredentialsDirectory(String),
-    /// The file can't be read, or its content is not a valid secret.
-    #[error("can't read a secret from {}: {reason}", path.display())]
-    File {
-        /// The path of the file.
-        path: PathBuf,
-        /// A description of the failure.
-        reason: String,
-    },
 }
 
 impl SecretReference {
@@ -82,7 +53,7 @@ impl SecretReference {
 
     /// Reads the current value of the secret.
     pub fn read(&self) -> Result<String, BadSecret> {
-        match self {
+        let secret = match self {
             Self::File(path) => read_secret_file(path),
             Self::Variable(name) => {
                 read_env_var(name).ok_or_else(|| BadSecret::NoVariable(name.clone()))
@@ -91,31 +62,33 @@ impl SecretReference {
                 Some(path) => read_secret_file(&path),
                 None => Err(BadSecret::NoCredentialsDirectory(name.clone())),
             },
-        }
+        };
+        secret.and_then(refuse_placeholder)
     }
 }
 
 /// Reads a secret from a file and strips trailing newlines.
 ///
 /// # Errors
-/// Fails if the file is unreadable, not a regular file, empty, not UTF-8, or larger than [`SECRET_BYTES_MAX`]
+/// Fails if the file is unreadable, not a regular file, empty, not text, or larger than [`SECRET_BYTES_MAX`]
 /// bytes.
 pub fn read_secret_file(path: &Path) -> Result<String, BadSecret> {
     let read = || {
+        check_path(path).map_err(io::Error::other)?;
         // Refuse pipes: reading one may block, and a configuration reload could not read it a second time.
         if !path.metadata()?.is_file() {
             return Err(io::Error::other("it is not a regular file"));
         }
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         File::open(path)?
             .take(SECRET_BYTES_MAX as u64 + 1)
-            .read_to_string(&mut text)?;
-        if text.len() > SECRET_BYTES_MAX {
+            .read_to_end(&mut bytes)?;
+        if bytes.len() > SECRET_BYTES_MAX {
             return Err(io::Error::other(format!(
                 "it has more than {SECRET_BYTES_MAX} bytes"
             )));
         }
-        match text.trim_end_matches(['\r', '\n']) {
+        match crate::text::decode(&bytes)?.trim_end_matches(['\r', '\n']) {
             "" => Err(io::Error::other("it is empty")),
             secret => Ok(secret.to_owned()),
         }

@@ -1,6 +1,6 @@
 //! Validation of the cluster settings.
 
-use oncewire_protocol::log::NodeNameError;
+use oncewire_core::log::NodeNameError;
 use url::Url;
 
 use crate::config::keys::hub_key;

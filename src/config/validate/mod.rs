@@ -10,14 +10,22 @@ use std::net::SocketAddr;
 use oncewire_protocol::wire::HubName;
 use serde_json::Value;
 
+use super::keys::Table as _;
 use super::values::address::is_base_url;
-use super::{ClientAddressFrom, Config, ConfigError, Listener};
+use super::{ClientAddressFrom, Config, ConfigError, Listener, check_path};
 pub use admin_key::{AdminKeyError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT};
 pub use cluster::ClusterConfigError;
 pub use development_keys::DEVELOPMENT_KEY;
 pub use identity::IdentityConfigError;
 
 impl Config {
+    pub(super) fn check_paths(&self) -> Result<(), ConfigError> {
+        for (key, path) in self.paths() {
+            check_path(path).map_err(|problem| ConfigError::Path { key, problem })?;
+        }
+        Ok(())
+    }
+
     pub(super) fn check_public_urls(&self) -> Result<(), ConfigError> {
         if self.public_urls.iter().all(is_base_url) {
             Ok(())
@@ -57,19 +65,7 @@ impl Config {
         }
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
-        // Check that the hubs' history fits in the memory allowed for it. It is unknown how many hubs will use
-        // the top-level settings, so assume one. A section that leaves history alone adds nothing, so that adding a
-        // hub's event handler can't make the file invalid.
-        let needed_bytes = self.history_memory_bytes(1);
-        let bytes_max = self.history_memory_bytes_max();
-        if needed_bytes > bytes_max {
-            return Err(ConfigError::HistoryMemory {
-                needed_bytes,
-                bytes_max,
-                remedy: self.history_memory_remedy(),
-            });
-        }
-        Ok(())
+        self.check_history_memory()
     }
 
     /// Checks that no two enabled listeners need the same port.

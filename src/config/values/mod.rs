@@ -3,6 +3,7 @@
 pub(super) mod address;
 mod address_range;
 mod origin;
+mod path;
 mod url_template;
 
 pub use address::{
@@ -11,4 +12,5 @@ pub use address::{
 };
 pub use address_range::{AddressRange, BadAddressRange};
 pub use origin::{AllowedOrigin, BadOrigin};
+pub use path::{BadPath, check_path};
 pub use url_template::{BadUrlTemplate, EventUrl, UrlTemplate};

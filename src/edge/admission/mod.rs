@@ -9,6 +9,9 @@
 //! The table picks the address that has the most of them. The registry picks the hub or principal that
 //! has the most sockets.
 //!
+//! Each socket also costs memory. So the *descriptor limit* is the lower of the operating system's limit and
+//! `sockets_max`, whose default follows from the machine's memory.
+//!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
 //!
@@ -78,6 +81,8 @@ pub(super) enum Capacity {
 pub struct Admission {
     /// The file descriptor limit, or `None` if there is none.
     descriptors_max: Option<u64>,
+    /// The number of sockets that the memory allows, if it limits them.
+    sockets_by_memory: Option<u64>,
     /// The number of open connections.
     connections: AtomicU64,
     /// Open file descriptors other than connections, at the last count.
@@ -103,6 +108,8 @@ pub(super) struct SocketBudget {
     /// The number of descriptors by which a resume may take the sockets over the budget. A resuming session
     /// can briefly need two, because its previous socket may still be open.
     pub resume_reserve: usize,
+    /// The number of further sockets that the memory would allow, if there were descriptors for them.
+    pub spare_memory_slots: usize,
     /// Returns the number of descriptors that are set aside for the open hubs and the event handlers.
     pub hub_descriptors: Box<dyn Fn() -> usize + Send + Sync>,
 }
@@ -113,6 +120,7 @@ impl SocketBudget {
         Self {
             descriptors: count,
             resume_reserve: count,
+            spare_memory_slots: usize::MAX,
             hub_descriptors: Box::new(|| 0),
         }
     }
@@ -151,7 +159,7 @@ impl Admission {
     pub fn new(config: &Config, counters: Arc<Counters>) -> Arc<Self> {
         Arc::new(Self::with_descriptor_limit(
             config,
-            descriptor_limit(),
+            config.descriptors_max(descriptor_limit()),
             counters,
         ))
     }
@@ -171,6 +179,7 @@ impl Admission {
                 });
         Self {
             descriptors_max,
+            sockets_by_memory: config.sockets_by_memory(),
             connections: AtomicU64::new(0),
             other_descriptors: AtomicU64::new(0),
             counted_at: Mutex::default(),
@@ -211,7 +220,10 @@ impl Admission {
         let max = self.descriptors_max?;
         let http_descriptors = (max / 16).clamp(HTTP_DESCRIPTORS_MIN, HTTP_DESCRIPTORS_MAX);
         let reserved = resume_threshold(max) + PROCESS_DESCRIPTORS + http_descriptors;
+        let sockets_by_memory = self.sockets_by_memory.unwrap_or(u64::MAX);
+        let spare_memory_slots = sockets_by_memory.saturating_sub(max);
         Some(SocketBudget {
+            spare_memory_slots: usize::try_from(spare_memory_slots).unwrap_or(usize::MAX),
             descriptors: usize::try_from(max.saturating_sub(reserved).max(max / 4))
                 .unwrap_or(usize::MAX),
             resume_reserve: http_descriptors as usize / 2,

@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::cluster::EvacuationScope;
-use oncewire_protocol::session::{Account, CloseRequest, SharedOutbox};
+use oncewire_core::cluster::EvacuationScope;
+use oncewire_core::session::{Account, CloseRequest, SharedOutbox};
 use oncewire_protocol::wire::Close;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
@@ -24,6 +24,9 @@ use crate::telemetry::{Counters, Eviction, LogThrottle};
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which a drain checks for sockets to close.
 const DRAIN_TICK: Duration = Duration::from_millis(10);
+/// A reader of Server-Sent Events keeps the buffers of its HTTP connection, which take the memory of this many further
+/// sockets.
+const READER_EXTRA_SLOTS: usize = 2;
 
 /// The sockets that are open or about to be.
 pub struct SocketRegistry {
@@ -42,6 +45,10 @@ struct State {
     shares: Shares,
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
+    /// The sum of [`SlotEntry::extra_slots`].
+    extra_slots: usize,
+    /// The extra slots that cost nothing, because descriptors are scarcer than memory.
+    spare_memory_slots: usize,
     /// A counter that increases whenever a slot is charged. Its values order the slots in `shares` by
     /// age.
     last_sequence: u64,
@@ -59,6 +66,8 @@ struct SlotEntry {
     /// another socket if the registry is still over its limit.
     is_over_limit: bool,
     is_evicted: bool,
+    /// The number of further slots that the socket's memory takes. An evicted socket takes none.
+    extra_slots: usize,
     /// Set once the upgrade has completed.
     open: Option<OpenSocket>,
     /// Drops the socket's connection, for an eviction.
@@ -83,7 +92,15 @@ pub struct SocketSlot {
 impl State {
     /// Returns the number of slots, not counting those of evicted sockets.
     fn used_slots(&self) -> usize {
-        self.slots.len() - self.evicting_count
+        let extra_slots = self.extra_slots.saturating_sub(self.spare_memory_slots);
+        self.slots.len() - self.evicting_count + extra_slots
+    }
+
+    fn set_extra_slots(&mut self, key: DefaultKey, count: usize) {
+        if let Some(entry) = self.slots.get_mut(key).filter(|entry| !entry.is_evicted) {
+            self.extra_slots -= std::mem::replace(&mut entry.extra_slots, count);
+            self.extra_slots += count;
+        }
     }
 
     /// Removes a slot's earlier charge, if any, and charges the slot to `owner`. The slot is left charged to
@@ -108,9 +125,15 @@ impl State {
 impl SocketRegistry {
     /// Creates a registry that is limited by the descriptors in `budget`.
     pub fn with_budget(budget: Option<SocketBudget>, counters: Arc<Counters>) -> Arc<Self> {
+        let state = State {
+            spare_memory_slots: budget
+                .as_ref()
+                .map_or(0, |budget| budget.spare_memory_slots),
+            ..State::default()
+        };
         Arc::new(Self {
             budget,
-            state: Mutex::default(),
+            state: Mutex::new(state),
             counters,
             eviction_throttle: LogThrottle::new("evicting sockets at the socket limit", ""),
         })
@@ -172,7 +195,8 @@ impl SocketRegistry {
     /// Returns the number of descriptors of the budget that are neither used nor set aside.
     pub fn spare_descriptors(&self) -> usize {
         let max = self.sockets_max();
-        max.saturating_sub(self.count())
+        let state = self.state.lock();
+        max.saturating_sub(state.used_slots() + state.evicting_count)
     }
 
     /// Closes every socket with code 1001 (going away) after flushing its pending output, and refuses all
@@ -288,6 +312,7 @@ impl SocketRegistry {
             return false;
         };
         state.charge(key, None);
+        state.set_extra_slots(key, 0);
         state.evicting_count += 1;
         let mut abort = None;
         if let Some(entry) = state.slots.get_mut(key) {
@@ -304,8 +329,8 @@ impl SocketRegistry {
         if self.eviction_throttle.should_log(std::time::Instant::now()) {
             tracing::warn!(
                 sockets = held,
-                "evicting sockets of the user or address that has the most: the open file \
-                 limit (ulimit -n) is reached"
+                "evicting sockets of the user or address that has the most: sockets_max (by default set by \
+                 the memory) or the open file limit (ulimit -n) is reached"
             );
         }
         true
@@ -329,28 +354,39 @@ impl SocketRegistry {
 }
 
 impl SocketSlot {
+    /// Notes that the slot is for a reader of Server-Sent Events. Call it before `confirm`.
+    pub fn mark_reader(&self) {
+        let mut state = self.sockets.state.lock();
+        state.set_extra_slots(self.key, READER_EXTRA_SLOTS);
+    }
+
     /// Confirms the reservation for a new session: charges the slot to `owner`, and makes room for it.
     /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open, which is
     /// 0 if the hub is already open.
     ///
     /// While the registry is over its limit, this evicts other sockets, but at most:
     ///
-    /// * one for this slot, if the registry was full when the slot was reserved, and
+    /// * one for this slot, if the registry was full when the slot was reserved,
+    /// * one for each of a reader's extra slots, and
     /// * one for each of `hub_descriptors`, if the descriptor budget is exceeded.
     ///
     /// Each eviction counts `hub_descriptors` as further slots of `owner`.
     ///
     /// Returns false if too few sockets can be evicted, or if this slot was evicted itself.
     pub fn confirm(&self, owner: Account, hub_descriptors: usize) -> bool {
-        let Some((used_slots, is_over_limit)) = self.charge(owner) else {
+        let Some((used_slots, slots_to_free)) = self.charge(owner) else {
             return false;
         };
         let excess_descriptors =
             (used_slots + hub_descriptors).saturating_sub(self.sockets.sockets_max());
         // Evict only as many sockets as this session needs, even if the process is further over its limit.
-        let slots_to_free = usize::from(is_over_limit);
-        let evictions_needed = excess_descriptors.min(slots_to_free + hub_descriptors);
-        for _ in 0..evictions_needed {
+        let slots_needed = excess_descriptors.min(slots_to_free + hub_descriptors);
+        let used_slots_max = used_slots.saturating_sub(slots_needed);
+        for evictions in 0..slots_needed {
+            // An evicted reader may have freed several slots.
+            if evictions > 0 && self.sockets.state.lock().used_slots() <= used_slots_max {
+                break;
+            }
             if !self
                 .sockets
                 .evict(|shares| shares.victim_for(owner, hub_descriptors))
@@ -379,17 +415,17 @@ impl SocketSlot {
             || self.sockets.evict(|shares| shares.victim_for(owner, 0))
     }
 
-    /// Charges this slot to `owner`. Returns the number of slots in use and [`SlotEntry::is_over_limit`], or `None`
-    /// if this slot was evicted.
-    fn charge(&self, owner: Account) -> Option<(usize, bool)> {
+    /// Charges this slot to `owner`. Returns the number of slots in use and the number for which this socket may
+    /// evict others, or `None` if this slot was evicted.
+    fn charge(&self, owner: Account) -> Option<(usize, usize)> {
         let mut state = self.sockets.state.lock();
-        let is_over_limit = state
+        let entry = state
             .slots
             .get(self.key)
-            .filter(|entry| !entry.is_evicted)?
-            .is_over_limit;
+            .filter(|entry| !entry.is_evicted)?;
+        let slots_to_free = usize::from(entry.is_over_limit) + entry.extra_slots;
         state.charge(self.key, Some(owner));
-        Some((state.used_slots(), is_over_limit))
+        Some((state.used_slots(), slots_to_free))
     }
 
     /// Marks the socket as open, and stores its outbox and connection permit. Closes the socket at once if
@@ -432,6 +468,7 @@ impl Drop for SocketSlot {
     fn drop(&mut self) {
         let mut state = self.sockets.state.lock();
         state.charge(self.key, None);
+        state.set_extra_slots(self.key, 0);
         if state
             .slots
             .remove(self.key)
@@ -458,8 +495,8 @@ mod tests {
 
     use bytes::BytesMut;
     use futures_util::FutureExt;
-    use oncewire_protocol::log::Time;
-    use oncewire_protocol::session::{
+    use oncewire_core::log::Time;
+    use oncewire_core::session::{
         AttachId, Outbox, OutboxLimits, Principal, RequestLimits, TransmitStatus,
     };
     use oncewire_protocol::wire::{HubName, Subprotocol, UserId};
@@ -511,6 +548,56 @@ mod tests {
 
     fn is_evicted(slot: &SocketSlot) -> bool {
         slot.sockets.state.lock().slots[slot.key].is_evicted
+    }
+
+    /// Returns a registry with descriptors for 12 sockets, and with memory for `spare_memory_slots` more.
+    fn with_spare_memory(spare_memory_slots: usize) -> Arc<SocketRegistry> {
+        let budget = SocketBudget {
+            spare_memory_slots,
+            ..SocketBudget::for_sockets(12)
+        };
+        SocketRegistry::with_budget(Some(budget), Arc::default())
+    }
+
+    fn admit_reader(sockets: &Arc<SocketRegistry>, name: &str) -> Option<SocketSlot> {
+        let slot = sockets.reserve(user(name))?;
+        slot.mark_reader();
+        slot.confirm(user(name), 0).then_some(slot)
+    }
+
+    #[test]
+    fn a_reader_of_events_takes_the_memory_of_three_sockets_and_one_descriptor() {
+        for (spare_memory_slots, expected) in [(0, 4), (6, 6), (usize::MAX, 12)] {
+            let sockets = with_spare_memory(spare_memory_slots);
+            let readers: Vec<_> = (0..100)
+                .map_while(|_| admit_reader(&sockets, "ada"))
+                .collect();
+            assert_eq!(readers.len(), expected);
+            drop(readers);
+            assert_eq!(flood(&sockets, |_| user("bob")).len(), 12);
+        }
+    }
+
+    #[test]
+    fn readers_and_websockets_evict_each_other_by_their_memory() {
+        let sockets = with_spare_memory(0);
+        let websockets = flood(&sockets, |_| user("bob"));
+        let _reader = admit_reader(&sockets, "ada").unwrap();
+        assert_eq!(sockets.evicting_count(), 3);
+        drop(websockets);
+
+        let more = [(); 3].map(|()| admit_reader(&sockets, "ada").unwrap());
+        let newcomers = ["a", "b", "c"].map(|name| admit(&sockets, name, 0).unwrap());
+        assert_eq!(sockets.evicting_count(), 1);
+        assert!(!more.iter().chain(&newcomers).any(is_evicted));
+    }
+
+    #[test]
+    fn a_reader_evicts_only_one_other_reader() {
+        let sockets = with_spare_memory(0);
+        let _readers = [(); 4].map(|()| admit_reader(&sockets, "ada").unwrap());
+        let _newcomer = admit_reader(&sockets, "bob").unwrap();
+        assert_eq!(sockets.evicting_count(), 1);
     }
 
     #[test]
@@ -593,6 +680,7 @@ mod tests {
     #[test]
     fn hubs_and_resumes_count_against_the_descriptors() {
         let budget = SocketBudget {
+            spare_memory_slots: 0,
             descriptors: 25,
             resume_reserve: 2,
             hub_descriptors: Box::new(|| 5),

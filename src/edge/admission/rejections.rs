@@ -80,7 +80,7 @@ impl RejectionReporter {
             Rejection::EvictedForDescriptors | Rejection::DescriptorLimit => (
                 &self.descriptors_throttle,
                 "rejecting clients: nearly all file descriptors are in use, and the rest are reserved for \
-                 clients that resume a session; raise the open file limit (ulimit -n)",
+                 clients that resume a session; add memory, or raise sockets_max or the open file limit (ulimit -n)",
             ),
             Rejection::HttpConnectionLimit => (
                 &self.http_limit_throttle,

@@ -3,10 +3,10 @@
 //! Each socket belongs to an account: a principal in a hub. It counts towards that hub, and towards that principal
 //! in all hubs together. So neither invented user names nor invented hubs earn a larger share.
 //!
-//! These are the two leads of a [`Pool`](oncewire_protocol::session::Pool), but a lead costs its holder a socket and
+//! These are the two leads of a [`Pool`](oncewire_core::session::Pool), but a lead costs its holder a socket and
 //! earns no reserve: the system grants no descriptor beyond the limit, and a socket may never end by itself.
 
-use oncewire_protocol::session::{Account, HubId, Principal, Ranking};
+use oncewire_core::session::{Account, HubId, Principal, Ranking};
 use slotmap::DefaultKey;
 
 use super::slots::RankedSlots;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use oncewire_protocol::session::Ranking;
+use oncewire_core::session::Ranking;
 use slotmap::DefaultKey;
 
 /// Finds the oldest slot of the holder `H` that has the most in a scope `S`. Each slot has a unique sequence number,

@@ -39,7 +39,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use futures_util::task::AtomicWaker;
-use oncewire_protocol::session::HubId;
+use oncewire_core::session::HubId;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;

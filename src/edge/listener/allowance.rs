@@ -19,7 +19,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use oncewire_protocol::session::{Account, HubId};
+use oncewire_core::session::{Account, HubId};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 

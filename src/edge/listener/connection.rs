@@ -6,6 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -354,9 +355,18 @@ impl Connection {
             self.listener.admission.free_capacity();
         }
         let stage_handle = Arc::clone(&self.stage_handle);
-        let request = request
-            .map(|body| watch_body(Body::new(body), move || stage_handle.start_reading_body()));
-        let Ok(response) = self.listener.router.clone().oneshot(request).await;
+        let on_wait = move || stage_handle.start_reading_body();
+        let is_body_unread = Arc::new(AtomicBool::new(false));
+        let request = request.map(|body| watch_body(Body::new(body), &is_body_unread, on_wait));
+        let Ok(mut response) = self.listener.router.clone().oneshot(request).await;
+        // hyper closes the connection if the rest of the body has not arrived yet, but doesn't announce that. The client's
+        // next request would fail, with an unknown outcome.
+        if is_body_unread.load(Ordering::Relaxed)
+            && response.status() != StatusCode::SWITCHING_PROTOCOLS
+        {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(CONNECTION, close);
+        }
         response
     }
 }

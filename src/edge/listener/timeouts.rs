@@ -73,7 +73,7 @@ impl AsTcpStream for TcpStream {
 
 impl AsTcpStream for tls::Stream {
     fn as_tcp(&self) -> &TcpStream {
-        self.get_ref().0
+        self.tcp()
     }
 }
 
@@ -259,7 +259,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures_util::FutureExt as _;
-    use oncewire_protocol::session::{Account, HubId, Principal};
+    use oncewire_core::session::{Account, HubId, Principal};
     use oncewire_protocol::wire::{HubName, UserId};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::task::yield_now;

@@ -1,7 +1,9 @@
-//! Detects when a request is waiting for the client to send its body. At a connection limit, the listener may
-//! close such a connection to make room for another.
+//! Detects when a request is waiting for the client to send its body, and whether the body was read to its end. At a
+//! connection limit, the listener may close a waiting connection to make room for another.
 
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use axum::body::Body;
@@ -9,8 +11,9 @@ use bytes::Bytes;
 use hyper::body::{Body as _, Frame, SizeHint};
 
 /// Wraps `body`. `on_wait` is called the first time that a read of the body has to wait for data. The guard
-/// that `on_wait` returns is dropped when the body has ended or is dropped.
-pub fn watch_body<F, G>(body: Body, on_wait: F) -> Body
+/// that `on_wait` returns is dropped when the body has ended or is dropped. `is_unread` is true until a read
+/// finds the end of the body.
+pub fn watch_body<F, G>(body: Body, is_unread: &Arc<AtomicBool>, on_wait: F) -> Body
 where
     F: FnOnce() -> G + Send + Unpin + 'static,
     G: Send + Unpin + 'static,
@@ -18,8 +21,10 @@ where
     if body.is_end_stream() {
         return body;
     }
+    is_unread.store(true, Ordering::Relaxed);
     Body::new(WatchedBody {
         body,
+        is_unread: Arc::clone(is_unread),
         on_wait: Some(on_wait),
         guard: None,
     })
@@ -28,6 +33,7 @@ where
 /// The body that [`watch_body`] returns.
 struct WatchedBody<F, G> {
     body: Body,
+    is_unread: Arc<AtomicBool>,
     /// The callback, until it has been called.
     on_wait: Option<F>,
     /// The value that `on_wait` returned, kept until the body ends.
@@ -50,7 +56,11 @@ impl<F: FnOnce() -> G + Unpin, G: Unpin> hyper::body::Body for WatchedBody<F, G>
                 }
             }
             Poll::Ready(Some(Ok(_))) if !self.body.is_end_stream() => {}
-            Poll::Ready(_) => self.guard = None,
+            Poll::Ready(Some(Err(_))) => self.guard = None,
+            Poll::Ready(_) => {
+                self.guard = None;
+                self.is_unread.store(false, Ordering::Relaxed);
+            }
         }
         result
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use http_body_util::BodyExt as _;
-use oncewire_protocol::session::slow_transfer_ms;
+use oncewire_core::session::slow_transfer_ms;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 

@@ -1,7 +1,7 @@
 //! The WebSocket extension `permessage-deflate` (RFC 7692): its negotiation, and the threads on which its work runs.
 //!
 //! Neither side may refer to earlier messages, which the RFC calls context takeover. So a socket needs no state of its
-//! own, and a message can be deflated once for all its receivers. The protocol crate decides which messages are
+//! own, and a message can be deflated once for all its receivers. The core decides which messages are
 //! deflated, and frames them.
 
 use std::cell::Cell;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flate2::{Compress, Compression, FlushCompress};
-use oncewire_protocol::session::{Deflation, Principal};
+use oncewire_core::session::{Deflation, Principal};
 use oncewire_protocol::wire::HubName;
 use tokio::task::spawn_blocking;
 use tokio_tungstenite::tungstenite::Message;
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     fn client(address: u32) -> Principal {
-        Principal::of(None, Some(oncewire_protocol::log::AddressTag::new(address)))
+        Principal::of(None, Some(oncewire_core::log::AddressTag::new(address)))
     }
 
     #[test]

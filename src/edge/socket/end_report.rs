@@ -1,6 +1,6 @@
 //! Logs and counts the end of each socket, including which side closed it.
 
-use oncewire_protocol::driver::socket::{GatewayCloseCause, PeerClose, ReadEnd};
+use oncewire_core::driver::socket::{GatewayCloseCause, PeerClose, ReadEnd};
 use oncewire_protocol::wire::Close;
 
 use super::SocketInfo;
@@ -100,7 +100,7 @@ fn classify(end: ReadEnd, gateway_close_cause: Option<&GatewayCloseCause>) -> En
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::driver::socket::frames;
+    use oncewire_core::driver::socket::frames;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Runs one WebSocket: a reader and a writer, in one task.
 //!
-//! The protocol logic is in the protocol crate's [driver](oncewire_protocol::driver::socket). This module
+//! The protocol logic is in the core's [driver](oncewire_core::driver::socket). This module
 //! adds the connection, framing, timers and memory accounting. The reader and the writer share the connection and a
 //! small [`Link`], through which they pass pongs, signs that the client is alive, and the reason for closing.
 //!
@@ -25,8 +25,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join;
-use oncewire_protocol::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter};
-use oncewire_protocol::session::Principal;
+use oncewire_core::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter};
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, Encoding, HubName};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -242,7 +242,7 @@ fn unless_aborted<T>(
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use oncewire_protocol::log::{BootId, SessionIdentity};
+    use oncewire_core::log::{BootId, SessionIdentity};
     use oncewire_protocol::wire::Subprotocol;
     use tokio::net::TcpListener;
 
@@ -280,6 +280,7 @@ mod tests {
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
                 address: None,
+                is_hidden: false,
             },
             roles: Vec::new(),
             groups: Vec::new(),

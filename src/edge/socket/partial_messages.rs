@@ -10,8 +10,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use oncewire_protocol::driver::socket::Link;
-use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
+use oncewire_core::driver::socket::Link;
+use oncewire_core::session::{Account, HubId, MemoryBudget, PartialCharge};
 
 use super::SocketInfo;
 use crate::telemetry::LogThrottle;
@@ -62,8 +62,8 @@ impl PartialMessages {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::BootId;
-    use oncewire_protocol::session::Principal;
+    use oncewire_core::log::BootId;
+    use oncewire_core::session::Principal;
     use oncewire_protocol::wire::{ConnectionId, HubName};
 
     use super::*;

@@ -1,4 +1,4 @@
-//! The read side of a socket. It turns frames into requests with the protocol crate's `SocketReader`, and
+//! The read side of a socket. It turns frames into requests with the core's `SocketReader`, and
 //! submits them to the engine.
 //!
 //! Whenever the reader waits, the capacity of its `Input` is charged to the process-wide memory budget, as a partial
@@ -14,11 +14,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use oncewire_protocol::driver::socket::{
+use oncewire_core::driver::socket::{
     Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd, SocketReader,
 };
-use oncewire_protocol::hub::SocketEnd;
-use oncewire_protocol::session::PartialCharge;
+use oncewire_core::hub::SocketEnd;
+use oncewire_core::session::PartialCharge;
 use oncewire_protocol::wire::{Close, DecodeError, FrameKind};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! Plain and TLS connections, with the reads and writes that suit a WebSocket.
 
-use std::io::{self, IoSlice, Read as _};
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -55,7 +55,7 @@ impl AsyncWrite for PlainStream {
     }
 }
 
-/// A TLS connection. It buffers output, so the writer must flush after its last write.
+/// A TLS connection whose reads return all records that have arrived.
 pub(super) struct TlsStream(pub Box<tls::Stream>);
 
 impl AsyncRead for TlsStream {
@@ -68,10 +68,7 @@ impl AsyncRead for TlsStream {
         ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
         // One read returns a single TLS record, and most clients send one record per message. Also take any
         // other TLS records that have arrived, so that their requests reach the engine together.
-        let (_, session) = stream.get_mut();
-        while let Ok(bytes @ 1..) = session.reader().read(buffer.initialize_unfilled()) {
-            buffer.advance(bytes);
-        }
+        stream.read_decrypted(buffer);
         Poll::Ready(Ok(()))
     }
 }

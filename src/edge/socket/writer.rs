@@ -1,4 +1,4 @@
-//! The write side of a socket. It provides I/O and timers to the protocol crate's `SocketWriter`.
+//! The write side of a socket. It provides I/O and timers to the core's `SocketWriter`.
 //!
 //! The writer is its own waker. Whatever wakes it, such as a delivery, a pong or a connection that is writable again,
 //! puts it into the hub's [`WriteQueue`], whose loops then write. The socket's task runs the reader, the ping timer
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use oncewire_protocol::driver::socket::{
+use oncewire_core::driver::socket::{
     CloseHandshake, CloseMode, Connection, Scratch, SocketWriter, WriterGuard,
 };
 use parking_lot::Mutex;
@@ -313,11 +313,9 @@ impl<W: AsyncWrite + Unpin> Connection for Io<W> {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::driver::socket::Link;
-    use oncewire_protocol::hub::{Attachment, SessionHandle, SessionKey};
-    use oncewire_protocol::session::{
-        CloseRequest, Outbox, OutboxLimits, RequestLimits, SharedOutbox,
-    };
+    use oncewire_core::driver::socket::Link;
+    use oncewire_core::hub::{Attachment, SessionHandle, SessionKey};
+    use oncewire_core::session::{CloseRequest, Outbox, OutboxLimits, RequestLimits, SharedOutbox};
     use oncewire_protocol::wire::{Close, Downstream, Subprotocol};
     use tokio::io::{AsyncReadExt, DuplexStream};
     use tokio::runtime::Handle;
@@ -357,7 +355,7 @@ mod tests {
                 driver,
                 HubClock::for_test(),
                 WriteQueue::new(Handle::current(), Arc::default()),
-                Lane::of(oncewire_protocol::session::Principal::ANONYMOUS),
+                Lane::of(oncewire_core::session::Principal::ANONYMOUS),
             ),
             link,
             outbox,

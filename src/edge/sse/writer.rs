@@ -11,26 +11,24 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-use oncewire_protocol::driver::socket::CLOSE_WAIT_MS;
-use oncewire_protocol::hub::{Attachment, ReaderStart};
-use oncewire_protocol::log::{LogEpoch, MessageRef, Position, Rewind};
-use oncewire_protocol::session::ReaderEvent;
+use oncewire_core::driver::socket::CLOSE_WAIT_MS;
+use oncewire_core::hub::{Attachment, ReaderStart};
+use oncewire_core::log::{LogEpoch, MessageRef, Position, Rewind};
+use oncewire_core::session::ReaderEvent;
 use oncewire_protocol::wire::{Encoding, GroupName, Sender};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::edge::admission::{SocketSlot, StageHandle};
+use crate::edge::write_size::WriteSize;
 use crate::engine::AttachedSocket;
 use crate::telemetry::{Counters, LabelValue as _, SocketEnd};
 
-/// The size at which a chunk of the response is full, in bytes. A larger message is copied in pieces, because
-/// thousands of slow readers may be waiting for the same one.
-const CHUNK_BYTES: usize = 16 * 1024;
 /// The time after which a browser reconnects when a response has ended, in milliseconds.
 const RETRY_MS: u64 = 1_000;
 /// A comment, which keeps proxies from closing an idle response.
-const HEARTBEAT: Bytes = Bytes::from_static(b":\n\n");
+const HEARTBEAT: &str = ":\n\n";
 /// The event that begins a response without a gap. It needs data, or Firefox would ignore its id.
 const START: &str = "event: start\ndata: {}\n\n";
 /// The event that says that the reader may have missed messages.
@@ -85,13 +83,17 @@ impl EventWriter {
             return SocketEnd::Lost;
         }
         let mut progress = Progress::default();
+        // hyper would queue several chunks for a reader that has stopped.
+        let turns = Arc::new(Semaphore::new(1));
         loop {
-            let permit = tokio::select! {
+            let turn = tokio::select! {
                 biased;
-                permit = chunks.reserve() => permit,
+                turn = Arc::clone(&turns).acquire_owned() => turn,
+                // A chunk that was sent as the reader left stays in the channel, and keeps its turn.
+                () = chunks.closed() => return SocketEnd::Lost,
                 () = poll_fn(|context| self.poll_abort(context)) => return SocketEnd::ClosedByGateway,
             };
-            let Ok(permit) = permit else {
+            let (Ok(turn), Ok(permit)) = (turn, chunks.reserve().await) else {
                 return SocketEnd::Lost;
             };
             let chunk = tokio::select! {
@@ -99,12 +101,13 @@ impl EventWriter {
                 biased;
                 chunk = poll_fn(|context| self.poll_chunk(&mut progress, context)) => chunk,
                 () = chunks.closed() => return SocketEnd::Lost,
-                () = sleep(self.heartbeat_interval) => Some(HEARTBEAT),
+                () = sleep(self.heartbeat_interval) => Some(Chunk::heartbeat()),
             };
-            if chunk.is_none() {
+            let Some(chunk) = chunk else {
                 return SocketEnd::ClosedByGateway;
-            }
-            permit.send(chunk);
+            };
+            let unsent = UnsentChunk { chunk, _turn: turn };
+            permit.send(Some(Bytes::from_owner(unsent)));
         }
     }
 
@@ -122,31 +125,31 @@ impl EventWriter {
     }
 
     /// Returns the next chunk, or `None` at the end.
-    fn poll_chunk(&self, progress: &mut Progress, context: &Context<'_>) -> Poll<Option<Bytes>> {
+    fn poll_chunk(&self, progress: &mut Progress, context: &Context<'_>) -> Poll<Option<Chunk>> {
         let Attachment { session, outbox } = self.socket.attachment();
-        let mut chunk = Vec::new();
-        write_data(&mut progress.unwritten, &mut chunk);
-        while chunk.len() < CHUNK_BYTES {
+        let mut chunk = Chunk::new(WriteSize::largest());
+        chunk.write_data(&mut progress.unwritten);
+        while chunk.free_bytes() > 0 {
             let next = outbox.lock().poll_event(session.attach_id, context.waker());
             match next {
                 Poll::Ready(Some(event)) => self.write_event(event, progress, &mut chunk),
-                _ if !chunk.is_empty() => break,
+                _ if !chunk.bytes.is_empty() => break,
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
             }
         }
-        Poll::Ready(Some(chunk.into()))
+        Poll::Ready(Some(chunk))
     }
 
     /// Appends an event, or its beginning, unless it is about another group. The application can also send to the session's
     /// user or hub, or add the session to other groups.
-    fn write_event(&self, event: ReaderEvent, progress: &mut Progress, chunk: &mut Vec<u8>) {
+    fn write_event(&self, event: ReaderEvent, progress: &mut Progress, chunk: &mut Chunk) {
         let message = match event {
             ReaderEvent::Message(message) => message,
             ReaderEvent::Removed(groups) => {
                 if groups.contains(&self.group) {
                     progress.was_removed = true;
-                    chunk.extend_from_slice(GAP.as_bytes());
+                    chunk.write(GAP);
                 }
                 return;
             }
@@ -156,15 +159,72 @@ impl EventWriter {
             return;
         }
         if std::mem::take(&mut progress.was_removed) {
-            chunk.extend_from_slice(GAP.as_bytes());
+            chunk.write(GAP);
         }
         let id = event_id(
             self.start.epoch,
             self.start.place_after(message.message_ref()),
         );
-        chunk.extend_from_slice(format!("id: {id}\ndata: ").as_bytes());
+        chunk.write(&format!("id: {id}\ndata: "));
         progress.unwritten = message.body(Encoding::Json).to_bytes();
-        write_data(&mut progress.unwritten, chunk);
+        chunk.write_data(&mut progress.unwritten);
+    }
+}
+
+/// A piece of a response. A large message is copied in several pieces, because thousands of slow readers may be waiting
+/// for the same one.
+struct Chunk {
+    bytes: Vec<u8>,
+    size: WriteSize,
+}
+
+impl Chunk {
+    fn new(size: WriteSize) -> Self {
+        let bytes = Vec::new();
+        Self { bytes, size }
+    }
+
+    fn heartbeat() -> Self {
+        let mut chunk = Self::new(WriteSize::SMALL);
+        chunk.write(HEARTBEAT);
+        chunk
+    }
+
+    fn free_bytes(&self) -> usize {
+        self.size.bytes().saturating_sub(self.bytes.len())
+    }
+
+    fn write(&mut self, text: &str) {
+        self.bytes.extend_from_slice(text.as_bytes());
+    }
+
+    /// Takes as much of a JSON message as fits, and ends the event after the last byte.
+    fn write_data(&mut self, json: &mut Bytes) {
+        if json.is_empty() {
+            return;
+        }
+        let piece = json.split_to(json.len().min(self.free_bytes()));
+        // A publisher's JSON is passed on verbatim. A line break in it is white space, but would end the field.
+        let without_break = |&byte: &u8| match byte {
+            b'\r' | b'\n' => b' ',
+            _ => byte,
+        };
+        self.bytes.extend(piece.iter().map(without_break));
+        if json.is_empty() {
+            self.write("\n\n");
+        }
+    }
+}
+
+/// A chunk on its way to the kernel. When hyper drops it, the next chunk gets its turn.
+struct UnsentChunk {
+    chunk: Chunk,
+    _turn: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for UnsentChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.chunk.bytes
     }
 }
 
@@ -202,21 +262,4 @@ fn first_event(start: ReaderStart) -> Bytes {
 
 fn event_id(epoch: LogEpoch, place: MessageRef) -> Rewind {
     Rewind::AfterMessage(Position::new(epoch, place.offset), place.part)
-}
-
-/// Moves up to `CHUNK_BYTES` of a JSON message to `chunk`, and ends the event after the last byte.
-fn write_data(json: &mut Bytes, chunk: &mut Vec<u8>) {
-    if json.is_empty() {
-        return;
-    }
-    let piece = json.split_to(json.len().min(CHUNK_BYTES));
-    // A publisher's JSON is passed on verbatim. A line break in it is white space, but would end the field.
-    let without_break = |&byte: &u8| match byte {
-        b'\r' | b'\n' => b' ',
-        _ => byte,
-    };
-    chunk.extend(piece.iter().map(without_break));
-    if json.is_empty() {
-        chunk.extend_from_slice(b"\n\n");
-    }
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage, ResolvesServerCert};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{ServerConfig, ServerConnection};
 
 use super::client_auth::{self, AnyIssuerVerifier, ClientCertificate};
 use super::{Stream, TlsError};
@@ -20,10 +20,6 @@ use crate::reload::{Reloadable, Watcher};
 
 /// The only ALPN protocol offered, because the WebSocket upgrade is an HTTP/1.1 feature.
 const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
-
-/// The limit on unsent bytes that rustls buffers per connection: one TLS record. This bounds the TLS output
-/// that a stalled socket holds.
-const UNSENT_BYTES_MAX: usize = 16 * 1024;
 
 /// Performs TLS handshakes. Clones share the server certificate, the keys for TLS session tickets, and the
 /// CAs for client certificates.
@@ -51,15 +47,13 @@ impl Acceptor {
         &self,
         stream: TcpStream,
     ) -> io::Result<(Stream, Option<ClientCertificate>)> {
-        let limit_buffer =
-            |session: &mut ServerConnection| session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         let acceptor = TlsAcceptor::from(Arc::clone(&self.0.read()));
-        let stream = acceptor.accept_with(stream, limit_buffer).await?;
+        let stream = acceptor.accept(stream).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let certificate = chain
             .first()
             .map(|leaf| ClientCertificate(leaf.as_ref().into()));
-        Ok((stream, certificate))
+        Ok((Stream::new(stream), certificate))
     }
 
     /// Makes future handshakes request a client certificate, and accept one from any issuer, or none.

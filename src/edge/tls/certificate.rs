@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::pki_types::pem::{Error as ParseError, PemObject};
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::certificate::X509Certificate;
@@ -18,7 +18,7 @@ use crate::pem::{self, PemError};
 /// An error in loading a certificate or its key. Messages never contain key material.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    /// A file can't be read, or its parts are joined without a line break.
+    /// A file can't be read, its parts are joined without a line break, or it has no unencrypted key.
     #[error(transparent)]
     File(#[from] PemError),
     /// The certificate file contains no PEM certificate.
@@ -60,9 +60,6 @@ pub enum CertificateError {
         /// The certificate in that file, and its date.
         problem: Box<OutOfDate>,
     },
-    /// The key file contains no unencrypted PEM private key.
-    #[error("no private key in {}: expected unencrypted PEM", .0.display())]
-    NoKey(PathBuf),
     /// The key can't be parsed, or its type is not supported.
     #[error("the private key in {} can't be used: it must be an RSA, ECDSA (P-256, P-384) or Ed25519 key", .0.display())]
     BadKey(PathBuf),
@@ -87,6 +84,24 @@ pub(super) struct PemFiles {
 pub(super) struct ServerCertificate {
     pub certified_key: Arc<CertifiedKey>,
     pub dates: ChainDates,
+    /// The name of the issuer of the server's own certificate, if the chain lacks that issuer's certificate.
+    missing_issuer: Option<String>,
+}
+
+impl ServerCertificate {
+    /// Returns a warning if a certificate of the chain is out of date, or if the chain seems incomplete.
+    pub(super) fn warning(&self) -> Option<String> {
+        if let Some(warning) = self.dates.warning() {
+            return Some(warning);
+        }
+        // Only clients know whether the issuer is a root that they trust.
+        let issuer = self.missing_issuer.as_ref()?;
+        Some(format!(
+            "tls_cert: the file lacks the certificate of its issuer {issuer:?}, so clients outside browsers will refuse \
+             it unless they trust that issuer directly. With certbot, use fullchain.pem instead of cert.pem. \
+             Otherwise, append the issuer's certificate to the file"
+        ))
+    }
 }
 
 /// Reads the certificate file and the key file.
@@ -109,18 +124,15 @@ pub(super) fn parse(
 ) -> Result<ServerCertificate, CertificateError> {
     let chain = parse_chain(&contents.certificate, certificate_path)?;
     let bad_key = || CertificateError::BadKey(key_path.to_owned());
-    let private_key =
-        PrivateKeyDer::from_pem_slice(&contents.key).map_err(|error| match error {
-            ParseError::NoItemsFound => CertificateError::NoKey(key_path.to_owned()),
-            _ => bad_key(),
-        })?;
+    let private_key = pem::private_key(&contents.key, key_path)?;
     let key = provider.key_provider.load_private_key(private_key);
     let key = key.map_err(|_| bad_key())?;
     let public_key = key.public_key().ok_or_else(bad_key)?;
-    let dates = check_chain(&chain, &public_key, certificate_path, key_path)?;
+    let parsed = check_chain(&chain, &public_key, certificate_path, key_path)?;
     Ok(ServerCertificate {
+        dates: ChainDates::of(&parsed),
+        missing_issuer: missing_issuer(&parsed),
         certified_key: Arc::new(CertifiedKey::new(chain, key)),
-        dates,
     })
 }
 
@@ -137,13 +149,13 @@ fn parse_chain(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(chain)
 }
 
-/// Checks that `chain` can be served with the key whose public part is `public_key`, and returns its dates.
-fn check_chain(
-    chain: &[CertificateDer<'_>],
+/// Checks that `chain` can be served with the key whose public part is `public_key`, and returns it parsed.
+fn check_chain<'a>(
+    chain: &'a [CertificateDer<'_>],
     public_key: &[u8],
     path: &Path,
     key_path: &Path,
-) -> Result<ChainDates, CertificateError> {
+) -> Result<Vec<X509Certificate<'a>>, CertificateError> {
     let bad_certificate = || CertificateError::BadCertificate(path.to_owned());
     let mut parsed = Vec::new();
     for der in chain {
@@ -169,5 +181,13 @@ fn check_chain(
     }
     // rustls has stricter rules, but reads only the server's own certificate.
     ParsedCertificate::try_from(&chain[0]).map_err(|_| bad_certificate())?;
-    Ok(ChainDates::of(&parsed))
+    Ok(parsed)
+}
+
+/// Returns the name of the issuer of the first certificate, unless `chain` has that issuer. A self-signed certificate
+/// is its own issuer.
+fn missing_issuer(chain: &[X509Certificate<'_>]) -> Option<String> {
+    let issuer = chain.first()?.issuer();
+    let is_issuer = |other: &X509Certificate<'_>| other.subject().as_raw() == issuer.as_raw();
+    (!chain.iter().any(is_issuer)).then(|| issuer.to_string())
 }

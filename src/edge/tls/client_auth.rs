@@ -97,7 +97,6 @@ impl ClientCertVerifier for AnyIssuerVerifier {
 #[cfg(test)]
 mod tests {
     use rcgen::generate_simple_self_signed;
-    use tokio_rustls::rustls::crypto::ring;
     use tokio_rustls::rustls::pki_types::PrivateKeyDer;
     use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
     use tokio_rustls::rustls::version::{TLS12, TLS13};
@@ -108,7 +107,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_copied_certificate_is_useless_without_its_key() {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::crypto::provider());
         let [owner, thief] =
             [(); 2].map(|()| generate_simple_self_signed(["localhost".to_owned()]).unwrap());
         let with_key = |key: &rcgen::KeyPair| {

@@ -26,6 +26,7 @@ mod client_auth;
 mod dates;
 mod reload;
 mod self_signed;
+mod stream;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,10 +35,7 @@ use std::time::SystemTime;
 
 use futures_util::future::{OptionFuture, join};
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::net::TcpStream;
 use tokio_rustls::rustls::Error;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::server::TlsStream;
 use url::Url;
 
 pub(super) use acceptor::Acceptor;
@@ -46,6 +44,7 @@ pub use certificate::CertificateError;
 pub(super) use client_auth::ClientCertificate;
 use reload::{CertificateFiles, CertificateResolver};
 pub use self_signed::CERTIFICATE_FILE as SELF_SIGNED_CERTIFICATE_FILE;
+pub(super) use stream::Stream;
 
 use crate::config::ClientCertificates;
 use crate::reload::Watcher;
@@ -75,9 +74,6 @@ pub enum TlsError {
     Setup(Error),
 }
 
-/// A TLS connection.
-pub(super) type Stream = TlsStream<TcpStream>;
-
 /// The TLS setup of a listener: its acceptor and the watchers that reload its files.
 pub struct Tls {
     acceptor: Acceptor,
@@ -92,7 +88,7 @@ impl Tls {
     /// # Errors
     /// Fails if a file can't be read or its contents are not usable.
     pub fn from_files(certificate: &Path, key: &Path, expiry: Gauge) -> Result<Self, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::crypto::provider());
         let watcher = CertificateFiles::load(
             certificate.into(),
             key.into(),
@@ -118,7 +114,7 @@ impl Tls {
         public_urls: &[Url],
         expiry: Gauge,
     ) -> Result<Self, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::crypto::provider());
         let certificate =
             self_signed::load_or_generate(directory, public_urls, SystemTime::now(), &provider)?;
         let acceptor = Acceptor::new(CertificateResolver::new(certificate, expiry), provider)?;
@@ -157,7 +153,7 @@ impl Tls {
         Ok(self)
     }
 
-    /// Returns a warning if a certificate from the files has expired or is not valid yet.
+    /// Returns a warning if a certificate from the files is out of date, or if the chain seems incomplete.
     pub fn warning(&self) -> Option<String> {
         let files = self.certificate_watcher.as_ref()?.target();
         files.resolver.warning()

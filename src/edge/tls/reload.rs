@@ -39,9 +39,9 @@ impl CertificateResolver {
         self.current.read().dates.problem().is_none()
     }
 
-    /// Returns a warning if a certificate of the chain has expired or is not valid yet.
+    /// Returns a warning if a certificate of the chain is out of date, or if the chain seems incomplete.
     pub(super) fn warning(&self) -> Option<String> {
-        self.current.read().dates.warning()
+        self.current.read().warning()
     }
 
     fn log_warning(&self) {
@@ -140,7 +140,6 @@ mod tests {
     use std::path::Path;
 
     use rcgen::generate_simple_self_signed;
-    use tokio_rustls::rustls::crypto::ring;
 
     use super::*;
     use crate::pem::PemError;
@@ -172,7 +171,7 @@ mod tests {
             }
             let [certificate, key] =
                 ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
-            let provider = Arc::new(ring::default_provider());
+            let provider = Arc::new(crate::crypto::provider());
             let watcher =
                 CertificateFiles::load(certificate, key, provider, Gauge::default()).unwrap();
             Self { directory, watcher }

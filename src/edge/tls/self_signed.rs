@@ -162,6 +162,9 @@ fn is_reusable(pem: &str, names: &[String], now: SystemTime) -> bool {
 }
 
 /// Creates or replaces a file atomically and durably. `mode` gives its Unix permission bits.
+///
+/// The temporary name is fixed, so that the next write removes a private key that a crash has left. The random name of a
+/// `NamedTempFile` would stay for ever.
 fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(TEMP_SUFFIX);
@@ -200,8 +203,6 @@ fn unix_seconds(time: SystemTime) -> u64 {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
-    use tokio_rustls::rustls::crypto::ring;
-
     use super::*;
 
     const HOST: &str = "https://chat.example.com/wps";
@@ -227,7 +228,7 @@ mod tests {
                 Some(self.directory.path()),
                 &urls,
                 now,
-                &ring::default_provider(),
+                &crate::crypto::provider(),
             )
             .unwrap();
             certificate.certified_key.cert[0].to_vec()
@@ -319,8 +320,9 @@ mod tests {
             assert_ne!(stored, damaged);
         }
         let nowhere = fixture.path("nowhere");
-        let refused = load_or_generate(Some(&nowhere), &[], fixture.now, &ring::default_provider())
-            .unwrap_err();
+        let refused =
+            load_or_generate(Some(&nowhere), &[], fixture.now, &crate::crypto::provider())
+                .unwrap_err();
         assert!(refused.to_string().contains("nowhere"), "{refused}");
     }
 }

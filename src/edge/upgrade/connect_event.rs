@@ -3,8 +3,8 @@
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderName, request};
-use oncewire_protocol::log::ProducerEpoch;
-use oncewire_protocol::session::Account;
+use oncewire_core::log::{ProducerEpoch, SessionIdentity};
+use oncewire_core::session::Account;
 use oncewire_protocol::wire::{ConnectionId, Subprotocol};
 
 use super::request::{NewSessionParams, SubprotocolSelection, access_token, offered_subprotocols};
@@ -120,6 +120,8 @@ pub(super) fn build_connect_event(
 /// A producer role names the producer and the producer epoch that the session publishes as. The one among `token_roles`
 /// is kept unless the handler names another. Without that role, the session could still publish after a newer instance of
 /// the producer has started.
+///
+/// Only the token decides whether the session is hidden from presence.
 pub(super) fn accepted_roles(mut roles: Vec<String>, token_roles: &[String]) -> Vec<String> {
     let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
     if !roles.iter().any(is_producer_role) {
@@ -130,6 +132,14 @@ pub(super) fn accepted_roles(mut roles: Vec<String>, token_roles: &[String]) -> 
                 .cloned(),
         );
     }
+    let is_hidden_role = |role: &String| role == SessionIdentity::HIDDEN_ROLE;
+    roles.retain(|role| !is_hidden_role(role));
+    roles.extend(
+        token_roles
+            .iter()
+            .find(|role| is_hidden_role(role))
+            .cloned(),
+    );
     roles
 }
 
@@ -387,5 +397,13 @@ mod tests {
             assert_eq!(chosen(name), None, "{name}");
         }
         assert_eq!(select_subprotocol("other", ""), None);
+    }
+
+    #[test]
+    fn a_handler_neither_grants_nor_drops_the_hidden_role() {
+        let roles = |role: &str| vec![role.to_owned()];
+        let hidden = SessionIdentity::HIDDEN_ROLE;
+        assert_eq!(accepted_roles(roles("a"), &roles(hidden)), ["a", hidden]);
+        assert_eq!(accepted_roles(roles(hidden), &roles("a")), [""; 0]);
     }
 }

@@ -9,7 +9,7 @@ use axum::http::header::{ALLOW, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::{Position, Rewind};
+use oncewire_core::log::{Position, Rewind};
 use oncewire_protocol::wire::{GroupName, Subprotocol};
 
 use super::new_session::GroupReader;
@@ -69,7 +69,8 @@ async fn accept(
     let identity = &shared.edge.identity;
     let now = engine::wall_clock().unix_seconds();
     let params = authenticate(&head, hub, &query, identity, &handshake.config, now);
-    let mut params = handshake.with_deadline(params).await?;
+    let params = handshake.with_deadline(params).await;
+    let mut params = params.inspect_err(|refusal| handshake.note_refused_user(&head, refusal))?;
     if access_token(&head, &query).is_none() && may_be_rebound(&head.headers, &handshake.config) {
         return Err(UpgradeError::ForeignHost);
     }

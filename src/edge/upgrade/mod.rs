@@ -65,7 +65,7 @@ use bytes::Bytes;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use oncewire_protocol::wire::raw::RawTarget;
-use oncewire_protocol::wire::{ConnectionId, HubName};
+use oncewire_protocol::wire::{ConnectionId, HubName, UserId};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -269,11 +269,12 @@ impl Handshake {
             &self.config,
             now,
         );
+        let validated = self.with_deadline(validation).await;
         let UpgradeRequest {
             websocket_key,
             mut selection,
             kind,
-        } = self.with_deadline(validation).await?;
+        } = validated.inspect_err(|refusal| self.note_refused_user(&head, refusal))?;
         let on_upgrade = head
             .extensions
             .remove::<OnUpgrade>()
@@ -303,6 +304,17 @@ impl Handshake {
         let subprotocol_name = selection.offered_name.as_deref();
         let response = switching_protocols(&websocket_key, subprotocol_name, self.compression);
         Ok((response, on_upgrade, outcome))
+    }
+
+    /// Notes the user of the request's access token, if `refusal` shows that the token's signature is good.
+    fn note_refused_user(&mut self, head: &Parts, refusal: &UpgradeError) {
+        if refusal.has_good_signature()
+            && let Ok(query) = Query::parse(head.uri.query().unwrap_or_default())
+            && let Some(token) = request::access_token(head, &query)
+        {
+            let user = self.shared.edge.identity.unverified_user(token);
+            self.request_info.user = user.as_deref().map(UserId::new);
+        }
     }
 
     /// Turns compression on for this socket, if its hub allows that and its client has a suitable offer.
@@ -341,6 +353,7 @@ impl Handshake {
         reader: Option<GroupReader>,
     ) -> Result<AttachedClient, UpgradeError> {
         let hub = params.hub.clone();
+        self.request_info.user.clone_from(&params.user_id);
         let session = PendingSession::new(&self.shared, params, selection, self.request_info.peer);
         let mut session = self.with_deadline(session).await?;
         if session.has_connect_handler() {

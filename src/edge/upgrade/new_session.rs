@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::request;
-use oncewire_protocol::hub::OpenError;
-use oncewire_protocol::log::{
+use oncewire_core::hub::OpenError;
+use oncewire_core::log::{
     ClientKey, Disconnected, EventSubject, HandlerState, Permission, Position, ProducerEpoch,
     Rewind, SessionIdentity,
 };
-use oncewire_protocol::session::{Account, Permissions};
+use oncewire_core::session::{Account, Permissions};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -226,6 +226,7 @@ impl PendingSession {
         }
         self.params.groups = vec![reader.group.clone()];
         self.reader = Some(reader);
+        self.slot.mark_reader();
         Ok(())
     }
 
@@ -238,6 +239,7 @@ impl PendingSession {
             subprotocol: self.selection.subprotocol,
             custom_subprotocol: self.selection.custom_name(),
             address,
+            is_hidden: false,
         }
     }
 

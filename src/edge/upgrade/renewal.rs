@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use axum::http::{StatusCode, request};
-use oncewire_protocol::hub::{NewToken, OpenError, TokenRefusal};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{NewToken, OpenError, TokenRefusal};
+use oncewire_core::log::{
     Audience, HandlerState, ProducerEpoch, Selection, SessionToken, UserHash,
 };
 use oncewire_protocol::wire::{Close, ConnectionId, UserId};
@@ -117,7 +117,7 @@ async fn ask_handler(
 }
 
 /// Returns the session's user and current token. Fails if there is no such session.
-async fn find_session(
+pub(super) async fn find_session(
     handshake: &Handshake,
     hub: &HubHandle,
     id: &ConnectionId,

@@ -11,10 +11,11 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use oncewire_protocol::hub::ResumeOptions;
-use oncewire_protocol::log::{Rewind, SessionToken, UserHash};
+use oncewire_core::hub::ResumeOptions;
+use oncewire_core::log::{Rewind, SessionToken, UserHash};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
+use std::num::NonZeroU32;
 
 use crate::auth::{ClientAudience, TokenError, bearer_token};
 use crate::config::Config;
@@ -310,6 +311,9 @@ pub(super) async fn verify(
         subject: user_id.as_ref().map(UserHash::of),
         issued_at: claims.times.issued_at,
         expires_at,
+        stated_expiry: claims.times.expires_at.and_then(|time| {
+            NonZeroU32::new(u32::try_from(time.unix_seconds()).unwrap_or(u32::MAX))
+        }),
     };
     Ok(NewSessionParams {
         hub,

@@ -9,10 +9,12 @@ use std::time::Duration;
 use axum::http::header::USER_AGENT;
 use axum::http::{HeaderMap, request};
 use bytes::BytesMut;
-use oncewire_protocol::driver::socket::frames;
-use oncewire_protocol::hub::{NewToken, OpenError, TombstoneLookup};
-use oncewire_protocol::log::LogEpoch;
-use oncewire_protocol::wire::{Close, Downstream, ReconnectionToken, encode_downstream};
+use oncewire_core::driver::socket::frames;
+use oncewire_core::hub::{NewToken, OpenError, TombstoneLookup};
+use oncewire_core::log::LogEpoch;
+use oncewire_protocol::wire::{
+    Close, ConnectionId, Downstream, ReconnectionToken, encode_downstream,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::request::{ResumeParams, SubprotocolSelection};
@@ -100,6 +102,10 @@ async fn decide(
     let hub = handshake.with_deadline(find_hub(handshake, params)).await?;
     let cause = match attach(handshake, head, &hub, params, selection).await {
         Err(Failure::Session(cause)) => cause,
+        Err(Failure::Token(close)) => {
+            list_refused_renewal(handshake, &hub, &params.connection_id, close).await;
+            return Err(Failure::Token(close));
+        }
         result => return result,
     };
     let id = params.connection_id.clone();
@@ -109,6 +115,20 @@ async fn decide(
         Ok(TombstoneLookup::Absent) => Err(Failure::Session(cause)),
         Ok(TombstoneLookup::Pending) | Err(_) => Err(UpgradeError::Unavailable.into()),
     }
+}
+
+/// Lists a refused token under the session's user. The resume's reconnection token has shown that it comes from that user.
+async fn list_refused_renewal(
+    handshake: &mut Handshake,
+    hub: &HubHandle,
+    id: &ConnectionId,
+    close: Close,
+) {
+    if let Ok((user, _)) = renewal::find_session(handshake, hub, id).await {
+        handshake.request_info.user = user;
+    }
+    let refusals = &handshake.shared.refusals;
+    refusals.list_refused_renewal(id, close, &handshake.request_info);
 }
 
 /// Checks the access token of a resume, and attaches its socket. A client in a reconnect loop, which keeps resuming without

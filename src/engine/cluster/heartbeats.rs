@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
-use oncewire_protocol::cluster::{Evacuation, EvacuationScope, PROBE_INTERVAL_MS};
-use oncewire_protocol::log::{
+use oncewire_core::cluster::{Evacuation, EvacuationScope, PROBE_INTERVAL_MS};
+use oncewire_core::log::{
     Body, BootId, ClusterRecord, HealthStatus, Heartbeat, NodeStatus, Proposer, RECORD_VERSION,
     Record, Time,
 };

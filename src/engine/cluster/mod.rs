@@ -1,5 +1,5 @@
 //! Cluster membership. The store is NATS, which holds the logs of all gateways.
-//! [`oncewire_protocol::cluster`] makes the decisions, and the tasks here provide heartbeats, probes and
+//! [`oncewire_core::cluster`] makes the decisions, and the tasks here provide heartbeats, probes and
 //! timers. A probe is a request, sent through the store, that a running gateway answers. The cluster log
 //! holds the heartbeats of all gateways and belongs to no hub.
 //!
@@ -18,8 +18,8 @@ pub use roster::NodeReport;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::cluster::{EvacuationScope, Liveness};
-use oncewire_protocol::log::{BootId, NodeCheckpoint, NodeName, Time};
+use oncewire_core::cluster::{EvacuationScope, Liveness};
+use oncewire_core::log::{BootId, NodeCheckpoint, NodeName, Time};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 

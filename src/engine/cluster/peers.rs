@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncewire_protocol::cluster::HubFailureDetector;
-use oncewire_protocol::hub::{CommandError, HolderCounts, Hub, Input};
-use oncewire_protocol::log::{BootId, FIRST_RECORD_VERSION, NodeCheckpoint, Offset};
+use oncewire_core::cluster::HubFailureDetector;
+use oncewire_core::hub::{CommandError, HolderCounts, Hub, Input};
+use oncewire_core::log::{BootId, FIRST_RECORD_VERSION, NodeCheckpoint, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::MembershipState;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::cluster::{HEARTBEAT_INTERVAL_MS, SILENT_HEARTBEATS};
-use oncewire_protocol::log::{FIRST_RECORD_VERSION, Heartbeat, NodeName, NodeStatus, Time};
+use oncewire_core::cluster::{HEARTBEAT_INTERVAL_MS, SILENT_HEARTBEATS};
+use oncewire_core::log::{FIRST_RECORD_VERSION, Heartbeat, NodeName, NodeStatus, Time};
 
 use crate::engine::{Throughput, ThroughputMeter};
 

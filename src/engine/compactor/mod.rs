@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::hub::{CheckpointStep, Checkpointer, Hub, StoragePressure};
-use oncewire_protocol::log::{CheckpointChange, CheckpointKey, Offset, Time};
+use oncewire_core::hub::{CheckpointStep, Checkpointer, Hub, StoragePressure};
+use oncewire_core::log::{CheckpointChange, CheckpointKey, Offset, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};

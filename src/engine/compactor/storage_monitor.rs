@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use oncewire_protocol::hub::StoragePressure;
+use oncewire_core::hub::StoragePressure;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -1,26 +1,25 @@
-//! Finds out how many `connect` calls a handler can take at once. The limit stays at 128 for a healthy handler, falls
-//! while the handler is overloaded, and rises again afterwards.
+//! Finds out how many `connect` calls a handler can take at once. The limit stays at `connect_calls_max` for a healthy
+//! handler, falls while the handler is overloaded, and rises again afterwards.
 //!
 //! The algorithm is additive increase and additive decrease (AIAD). Every second useful call raises the limit by one. A call
-//! that times out lowers the limit by one. While clients wait, a call in vain lowers the limit by two, if it has queued
-//! in the handler. For example, 15 such calls and then 30 useful ones turn 100 into 85.
+//! that times out lowers the limit by one. While clients wait, a call in vain lowers the limit by two. For example, 15 such
+//! calls and then 30 useful ones turn 100 into 85.
 //!
-//! A call has not queued in two cases, and a lower limit would help in neither:
+//! A lower limit would not help in two cases, so there it stays:
 //!
-//! * A call that began later has already been useful. Then only some users' calls fail or are slow.
-//! * The call took at most 1.5 times as long as the *baseline*: the fastest recent useful call of at least 3 s, as in TCP
-//!   Vegas. Then its client has left for another reason, such as a restart of a proxy.
+//! * A call that began later has already been useful. Then only some users' calls fail, are slow or hang.
+//! * A call in vain took at most 1.5 times as long as the *baseline*: the fastest recent useful call of at least 3 s, as in TCP
+//!   Vegas. Then its client has left for another reason, such as a restart of a proxy. The baseline lasts a minute. So
+//!   if a handler that has only just kept up slows down further, the limit can take a minute to fall.
 //!
-//! A useful call never lowers the limit, however slow it is. And as long as 128 calls are enough and none times out, no client
-//! waits, so nothing lowers the limit.
+//! A useful call never lowers the limit, however slow it is. And as long as the limit is enough and no call times out, no
+//! client waits, so nothing lowers the limit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The highest limit on the calls in flight. A handler that needs 200 ms can admit 640 clients a second.
-pub(super) const CALLS_MAX: usize = 128;
 /// The lowest value of a [`Limit`].
 pub(super) const CALLS_MIN: usize = 4;
 /// The time for which a call counts for the baseline. After that, the handler or the clients' patience may have changed.
@@ -58,9 +57,9 @@ pub(super) struct Controller {
 }
 
 impl Controller {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(calls_max: usize) -> Self {
         Self {
-            limit: Limit::new(CALLS_MAX),
+            limit: Limit::new(calls_max),
             recent_calls: VecDeque::new(),
             latest_useful_start: Instant::now(),
         }
@@ -71,6 +70,11 @@ impl Controller {
         self.limit.calls()
     }
 
+    /// Returns the highest value of the limit.
+    pub(super) fn calls_max(&self) -> usize {
+        self.limit.calls_max
+    }
+
     /// Adapts the limit to a call that has ended. `is_crowded` is true if clients wait in the gateway.
     pub(super) fn adapt(&mut self, call: &EndedCall, is_crowded: bool) {
         while let Some((ended_at, _)) = self.recent_calls.front()
@@ -78,6 +82,7 @@ impl Controller {
         {
             self.recent_calls.pop_front();
         }
+        let has_later_success = self.latest_useful_start > call.started_at;
         match call.outcome {
             CallOutcome::Useful => {
                 if call.is_slow {
@@ -86,6 +91,7 @@ impl Controller {
                 self.latest_useful_start = self.latest_useful_start.max(call.started_at);
                 self.limit.raise();
             }
+            CallOutcome::InVain | CallOutcome::TimedOut if has_later_success => {}
             CallOutcome::InVain => {
                 if is_crowded && self.has_queued(call) {
                     self.limit.lower(2);
@@ -97,9 +103,6 @@ impl Controller {
 
     /// Returns true if a call seems to have waited behind other calls in the handler.
     fn has_queued(&self, call: &EndedCall) -> bool {
-        if self.latest_useful_start > call.started_at {
-            return false;
-        }
         let durations = self.recent_calls.iter().map(|(_, duration)| *duration);
         let Some(baseline) = durations.min() else {
             return true;

@@ -5,7 +5,8 @@ mod traffic;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures_util::FutureExt;
-use oncewire_protocol::session::Principal;
+use futures_util::future::join_all;
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -14,8 +15,15 @@ use tokio::time::sleep;
 use super::CallOutcome::{InVain, TimedOut, Useful};
 use super::*;
 
+/// The default of `connect_calls_max`.
+const CALLS_MAX: usize = 128;
+const RESERVE_MAX: usize = 64;
+/// The default of `ConnectTimes::stall`.
+const STALL: Duration = Duration::from_secs(3);
+
 fn new_queue() -> Arc<ConnectQueue> {
-    ConnectQueue::new(Gauge::default(), ConnectTimes::default())
+    let times = ConnectTimes::default();
+    ConnectQueue::new(CALLS_MAX, times, Gauge::default(), &Gauge::default())
 }
 
 fn account(hub: &str, user: &str) -> Account {
@@ -29,7 +37,7 @@ fn assert_is_idle(queue: &ConnectQueue) {
     let state = queue.state.lock();
     assert!(state.hubs.is_empty());
     assert!(state.ranking.is_empty() && state.reserve_ranking.is_empty());
-    assert_eq!(state.counted(), 0);
+    assert_eq!((state.counted(), state.overtaken.len()), (0, 0));
 }
 
 /// A handler that works on its calls in their order, also on those that have timed out.
@@ -56,6 +64,9 @@ impl Handler {
     async fn attempt(self: &Arc<Self>, account: Account) -> bool {
         let mut turn = self.queue.join(account, ConnectKind::NewSession);
         turn.wait().await;
+        let left = CancellationToken::new();
+        turn.watch_client(&left);
+        let _cancel_on_drop = left.drop_guard();
         let (answer, answered) = oneshot::channel();
         let handler = Arc::clone(self);
         let work = tokio::spawn(async move {
@@ -188,9 +199,12 @@ async fn a_crowd_gets_in_even_if_it_is_spread_over_many_hubs() {
 #[tokio::test(start_paused = true)]
 async fn a_handler_with_enough_workers_keeps_a_high_limit() {
     assert_eq!(crowd(1280, CALLS_MAX, 200, (30, 100)).await, (1280, 2));
-    // An attempt has time for four rounds of calls, and the fifth is in vain.
+    // An attempt has time for four rounds of calls, and the fifth is in vain. Each round also has two probes.
     let (calls, seconds) = crowd(1024, CALLS_MAX, 7000, (30, 100)).await;
-    assert!(calls <= 10 * 128 && seconds <= 13 * 7, "{calls} {seconds}");
+    assert!(
+        calls <= 10 * (128 + 2) && seconds <= 13 * 7,
+        "{calls} {seconds}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -255,7 +269,7 @@ async fn an_overloaded_handler_gets_fewer_calls_if_it_answers_the_first_calls_la
 
 #[tokio::test(start_paused = true)]
 async fn clients_that_leave_lower_no_limit_when_the_fastest_call_is_forgotten() {
-    let mut controller = Controller::new();
+    let mut controller = Controller::new(CALLS_MAX);
     for second in 0..65 {
         let duration = Duration::from_secs(if second == 0 { 5 } else { 6 });
         let call = EndedCall {
@@ -299,8 +313,12 @@ async fn the_hanging_calls_of_one_user_or_hub_keep_out_no_other() {
         let mut bystander = join(account("chat", "ann"));
         assert!(bystander.must_wait());
         timeout(2 * STALL, bystander.wait()).await.unwrap();
-        let mut next = join(flooder(CALLS_MAX));
-        assert!(timeout(STALL, next.wait()).await.is_err());
+        // The flooder gets only the probes, one for each stall.
+        let mut flood = [CALLS_MAX, CALLS_MAX + 1, CALLS_MAX + 2]
+            .map(flooder)
+            .map(join);
+        let waits = join_all(flood.iter_mut().map(ConnectTurn::wait));
+        assert!(timeout(STALL * 3 / 2, waits).await.is_err());
     }
 }
 
@@ -362,17 +380,97 @@ async fn a_handler_that_has_dropped_all_calls_gets_new_ones_before_those_time_ou
 
     // The handler is still broken for the first probe, and answers the second.
     let mut probes = waiters.split_off(waiters.len() - 2);
+    probes.reverse();
     for probe in &mut probes {
         timeout(timeout_of_calls / 4, probe.wait()).await.unwrap();
     }
     assert_eq!(queue.waiting.get(), waiters.len() as i64);
     probes.pop().unwrap().finish(Useful);
     assert!(started_at.elapsed() < timeout_of_calls / 4);
-    assert_eq!(queue.waiting.get(), (waiters.len() - CALLS_MAX) as i64);
+    // With the first probe, one call more than the limit is overtaken. So one keeps its turn.
+    let still_waiting = (waiters.len() - CALLS_MAX + 1) as i64;
+    assert_eq!(queue.waiting.get(), still_waiting);
 
-    // The calls that no longer count free no place when they time out.
+    // Only that call frees a place when they time out.
     for turn in hanging.drain(..) {
         turn.finish(TimedOut);
     }
-    assert_eq!(queue.waiting.get(), (waiters.len() - CALLS_MAX) as i64);
+    assert_eq!(queue.waiting.get(), still_waiting - 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overtaken_calls_give_up_their_turns_up_to_a_limit_or_when_their_clients_leave() {
+    let queue = new_queue();
+    let join = |number: usize| {
+        let account = account("chat", &number.to_string());
+        queue.join(account, ConnectKind::NewSession)
+    };
+    let succeed = async || {
+        let mut turn = join(usize::MAX);
+        turn.wait().await;
+        turn.finish(Useful);
+    };
+    let left = CancellationToken::new();
+    let mut hanging = Vec::new();
+    for counted in [0, CALLS_MAX] {
+        for _ in 0..CALLS_MAX {
+            let turn = join(hanging.len());
+            turn.watch_client(&left);
+            hanging.push(turn);
+        }
+        succeed().await;
+        assert_eq!(queue.state.lock().counted(), counted);
+    }
+    // Without a later success, the handler may still be working on these calls.
+    left.cancel();
+    assert!(join(usize::MAX).must_wait());
+    succeed().await;
+    assert_eq!(queue.state.lock().counted(), 0);
+    for turn in hanging.drain(1..) {
+        turn.finish(TimedOut);
+    }
+    assert_eq!(queue.state.lock().limit(), CALLS_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gauge_follows_the_limit_and_only_the_latest_timeouts_are_remembered() {
+    let limit = Gauge::default();
+    let queue = ConnectQueue::new(16, ConnectTimes::default(), Gauge::default(), &limit);
+    let join = |user: &str| queue.join(account("chat", user), ConnectKind::NewSession);
+    let held = join("held");
+    assert_eq!(limit.get(), 16);
+    for number in 0..=TIMED_OUT_MAX {
+        join(&number.to_string()).finish(TimedOut);
+    }
+    assert_eq!(limit.get(), CALLS_MIN as i64);
+    assert_eq!(join("0").ticket.0, ConnectKind::NewSession);
+    let last = &TIMED_OUT_MAX.to_string();
+    assert_eq!(join(last).ticket.0, ConnectKind::AfterTimeout);
+    join(last).finish(Useful);
+    assert_eq!(join(last).ticket.0, ConnectKind::NewSession);
+    drop(held);
+    assert_eq!(limit.get(), 16);
+    drop(queue);
+    assert_eq!(limit.get(), 0);
+}
+
+/// For example, a middleware refuses some clients before their calls reach the workers.
+#[tokio::test(start_paused = true)]
+async fn a_crowd_gets_in_even_if_quick_refusals_overtake_the_calls_of_an_overloaded_handler() {
+    for (workers, call_ms, refusal_gap_ms) in [(4, 200, 500), (4, 1000, 5000), (1, 1000, 20_000)] {
+        let handler = Handler::new(workers, call_ms, 100);
+        let refusals = async {
+            loop {
+                sleep(Duration::from_millis(refusal_gap_ms)).await;
+                let account = account("hub0", "refused");
+                let mut turn = handler.queue.join(account, ConnectKind::NewSession);
+                turn.wait().await;
+                turn.finish(Useful);
+            }
+        };
+        tokio::select! {
+            (calls, _) = let_in(&handler, 400, 1, 30) => assert!(calls <= 3 * 400, "{workers}: {calls}"),
+            () = refusals => {}
+        }
+    }
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::driver::socket::submit;
-use oncewire_protocol::hub::{Attachment, Hub, Input, ReaderStart, SocketEnd};
-use oncewire_protocol::log::AddressTag;
-use oncewire_protocol::session::{Ping, Principal, Request};
+use oncewire_core::driver::socket::submit;
+use oncewire_core::hub::{Attachment, Hub, Input, ReaderStart, SocketEnd};
+use oncewire_core::log::AddressTag;
+use oncewire_core::session::{Ping, Principal, Request};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, GroupMember};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{self, Action, CommandError, CommandId, CommandOutcome, GroupMember};
+use oncewire_core::log::{
     Audience, Body, CommandRecord, IdempotencyKey, MessageRecord, Offset, Permission,
     ProducerEpoch, SubscriptionError, SubscriptionRecord,
 };

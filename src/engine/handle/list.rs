@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::hub::{
-    CommandError, Hub, LIST_PAGE_MAX, ListPage, SessionSummary, SessionTotals,
+use oncewire_core::hub::{
+    CommandError, Hub, LIST_PAGE_MAX, ListPage, SessionDetails, SessionSummary, SessionTotals,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
@@ -95,15 +95,14 @@ impl HubHandle {
         self.query(Hub::session_totals).await
     }
 
-    /// Returns a session's summary and up to `LIST_PAGE_MAX` of its groups, or `None` if there is no such
-    /// session.
+    /// Describes a session. Returns `None` if there is no such session.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn session_details(
         &self,
         connection_id: ConnectionId,
-    ) -> Result<Option<(SessionSummary, Vec<GroupName>)>, CommandError> {
+    ) -> Result<Option<SessionDetails>, CommandError> {
         self.query(move |hub| hub.describe_session(&connection_id))
             .await
     }

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use oncewire_protocol::hub::{
+use oncewire_core::hub::{
     Action, Hub, Input, NewToken, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
     TombstoneLookup,
 };
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     BootId, ClockOffset, HandlerState, LogEpoch, Offset, Position, Rewind, SessionToken, Time,
 };
-use oncewire_protocol::session::{Account, Principal};
+use oncewire_core::session::{Account, Principal};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol, UserId,
 };

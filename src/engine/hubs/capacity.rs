@@ -9,8 +9,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use oncewire_protocol::log::{Audience, Selection};
-use oncewire_protocol::session::Principal;
+use oncewire_core::log::{Audience, Selection};
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::HubName;
 
 use super::close::{CloseReason, Keep};

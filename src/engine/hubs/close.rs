@@ -10,8 +10,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::Time;
+use oncewire_core::hub::Hub;
+use oncewire_core::log::Time;
 use oncewire_protocol::wire::HubName;
 
 use super::Phase;
@@ -22,6 +22,8 @@ use crate::store::StoreError;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// The interval at which `close_without_sweep` asks a hub whether it is idle.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The multiple of its capacity at which the pool for history is overfull. New messages alone never bring it there.
+const OVERFULL_CAPACITIES: usize = 2;
 /// The maximum number of hubs that one sweep closes or removes. The rest wait for the next sweep.
 pub const HUBS_PER_SWEEP_MAX: usize = 256;
 
@@ -156,6 +158,21 @@ impl Engine {
             self.close_if_idle(name.clone(), handle, last_used_at).await;
             tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         }
+    }
+
+    /// Closes the hubs that nobody is using at the moment, if the history of the open hubs is far beyond its pool.
+    /// Call it before a hub opens. Reading many hubs in a row would otherwise fill memory with their history, and
+    /// the next message would drop much of it.
+    pub(super) async fn close_hubs_for_history(&self) {
+        let pool = self.0.budget.history();
+        let is_overfull = pool.used() / OVERFULL_CAPACITIES > pool.capacity();
+        if !is_overfull || self.0.node.is_some() {
+            return;
+        }
+        let names = self.hub_names().into_iter();
+        let hubs = names.filter_map(|name| Some((self.closable_hub(&name)?, name)));
+        let closes = hubs.map(|((hub, used_at), name)| self.close_if_idle(name, hub, used_at));
+        join_all(closes).await;
     }
 
     /// Returns a live hub and the time of its last use. Returns `None` for a hub that must stay open, because its log is

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::DegradedSubscription;
+use oncewire_core::hub::DegradedSubscription;
 use oncewire_protocol::wire::HubName;
 
 use super::{HubEntry, Phase};

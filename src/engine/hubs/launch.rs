@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use oncewire_protocol::hub::{Hub, HubConfig, Input};
-use oncewire_protocol::log::{BootId, LogEpoch, NodeCheckpoint, Offset, Time};
-use oncewire_protocol::session::{Account, HubId};
+use oncewire_core::hub::{Hub, HubConfig, Input};
+use oncewire_core::log::{BootId, LogEpoch, NodeCheckpoint, Offset, Time};
+use oncewire_core::session::{Account, HubId};
 use oncewire_protocol::wire::HubName;
 
 use super::replay_limit::ReplayPermit;

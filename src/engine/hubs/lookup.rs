@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use oncewire_protocol::log::LogEpoch;
-use oncewire_protocol::session::Principal;
+use oncewire_core::log::LogEpoch;
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::HubName;
 
 use super::{HubEntry, Phase, Transition};

@@ -53,7 +53,6 @@ pub use close::{HUBS_PER_SWEEP_MAX, HubRetention};
 pub use open_hubs::descriptor_limit;
 pub(super) use replay_limit::ReplayLimit;
 pub use restore::restore;
-#[cfg(test)]
 pub(super) use start::DEFERRED_STARTS_MAX;
 pub use start::StartingHubs;
 
@@ -62,8 +61,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
-use oncewire_protocol::log::{BootId, LogEpoch};
-use oncewire_protocol::session::Principal;
+use oncewire_core::log::{BootId, LogEpoch};
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::HubName;
 
 use super::stats::{HubTotals, LiveCounts};
@@ -102,7 +101,7 @@ impl HubRegistry {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             entries: HashMap::new(),
-            open: OpenHubs::new(config, descriptor_limit()),
+            open: OpenHubs::new(config, config.descriptors_max(descriptor_limit())),
             hubs_max: config.hubs_max.unwrap_or(usize::MAX),
             start_queue: Arc::default(),
             starts: Arc::new(KeyedSemaphore::new(STARTS_MAX, STARTING_CLIENTS_MAX)),

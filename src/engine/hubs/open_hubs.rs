@@ -10,14 +10,14 @@
 //! principals all hold more hubs than the requesting principal would after opening its hub.
 //! `OpenHubs::select_victim` has the exact rules.
 //!
-//! This is not a [`Pool`](oncewire_protocol::session::Pool), whose entries have one holder each. Closing a hub ends the
+//! This is not a [`Pool`](oncewire_core::session::Pool), whose entries have one holder each. Closing a hub ends the
 //! sessions of all its principals, so the smallest of them must decide, or a flood could take a bystander's hub with it.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Instant;
 
-use oncewire_protocol::session::{Principal, Ranking};
+use oncewire_core::session::{Principal, Ranking};
 use oncewire_protocol::wire::HubName;
 
 use crate::config::{Config, Store};

@@ -4,6 +4,8 @@
 //! replay reaches the record that acknowledges it. Suppose that 18 hubs have each carried 20 MB, one hub after the other.
 //! Without a limit, their replays after a crash would need 360 MB at once. A gateway that is killed for lack of that memory
 //! would be killed again at every start.
+//!
+//! A log counts with its whole stored size, including the older records that are kept for retention.
 
 use std::num::NonZero;
 use std::sync::Arc;

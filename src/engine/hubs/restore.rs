@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::stream::StreamExt;
-use oncewire_protocol::hub::{
+use oncewire_core::hub::{
     CheckpointConfig, CheckpointLoader, HubConfig, MessageResolver, RestoredHub,
 };
-use oncewire_protocol::log::{BootId, CheckpointError};
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::log::{BootId, CheckpointError};
+use oncewire_core::session::MemoryBudget;
 
 use crate::engine::HubUnavailable;
 use crate::store::{BlockingPool, LogReader, StoreError};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::oneshot;
 
@@ -64,6 +64,22 @@ impl Engine {
                 .await;
         });
         Ok(StartingHubs(started_rx))
+    }
+
+    /// Opens a hub if it is closed, and closes it again unless it is in use.
+    pub(in crate::engine) async fn visit_closed_hub(&self, name: HubName) {
+        if self.is_shutting_down() {
+            return;
+        }
+        let reopening = match self.0.hubs.lock().entries.get_mut(&name) {
+            Some(entry) if matches!(entry.phase, Phase::Closed) => {
+                self.spawn_transition(&name, entry, |engine, name| engine.reopen_hub(name, false))
+            }
+            _ => return,
+        };
+        // The transition logs its own errors.
+        let _ = reopening.await;
+        self.close_without_sweep(&name).await;
     }
 
     /// Starts a deferred hub, unless a lookup has done so, and closes it again unless it is in use.
@@ -206,6 +222,7 @@ impl Engine {
     /// A new hub that fails with a temporary error is removed from the registry. A failure that affects more
     /// than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
+        self.close_hubs_for_history().await;
         self.wait_for_capacity(&name, true).await?;
         let boot = match self.0.hubs.lock().entries.get(&name) {
             Some(entry) => entry.boot,

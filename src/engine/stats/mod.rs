@@ -7,7 +7,7 @@ mod replay;
 mod session_ends;
 mod throughput;
 
-pub(super) use refusals::{RecentRefusals, RefusalReporter};
+pub(super) use refusals::{RecentRefusals, RefusalReporter, RefusedConnections};
 pub(super) use replay::HubReplay;
 pub use replay::ReplayProgress;
 pub use session_ends::{EndedSession, USER_BYTES_SHOWN_MAX};
@@ -17,8 +17,8 @@ pub use throughput::{Throughput, ThroughputMeter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use oncewire_protocol::hub::{DegradedSubscription, HolderCounts};
-use oncewire_protocol::log::NodeName;
+use oncewire_core::hub::{DegradedSubscription, HolderCounts};
+use oncewire_core::log::NodeName;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 

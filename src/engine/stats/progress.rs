@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 use parking_lot::Mutex;
 
 /// The maximum number of unapplied offsets that are remembered. Later ones count from when there is room.

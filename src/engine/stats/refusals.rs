@@ -4,15 +4,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use oncewire_protocol::hub::{Refusals, RefusedRequest};
-use oncewire_protocol::log::Time;
+use oncewire_core::hub::{Refusals, RefusedRequest};
+use oncewire_core::log::Time;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
 use crate::engine::clock::BootClock;
 use crate::telemetry::KeyedLogThrottle;
 
-/// The number of hubs whose refusals are kept. A further one replaces the hub whose latest refusal is the oldest.
+/// The number of hubs whose refusals are kept.
 const HUBS_MAX: usize = 64;
 /// Within this period, the log gets only what fits into one [`Refusals`].
 const LOG_PERIOD: Duration = Duration::from_secs(10);
@@ -34,7 +34,15 @@ impl RecentRefusals {
                 ..refused.clone()
             });
         }
-        hubs.truncate(HUBS_MAX - 1);
+        if hubs.len() == HUBS_MAX {
+            // A client can invent hubs. So it replaces the oldest list that is all its own, and only otherwise the oldest.
+            let user = refusals.first().map(|refused| &refused.user);
+            let is_own = |refused: &RefusedRequest| Some(&refused.user) == user;
+            let own = hubs
+                .iter()
+                .rposition(|(_, list)| list.entries().iter().all(is_own));
+            hubs.remove(own.unwrap_or(HUBS_MAX - 1));
+        }
         hubs.push_front((hub, kept));
     }
 
@@ -48,10 +56,7 @@ pub(crate) struct RefusalReporter {
     hub: HubName,
     recent: RecentRefusals,
     clock: BootClock,
-    /// The start of the current `LOG_PERIOD`, and the refusals since then.
-    period: Option<(Instant, Refusals)>,
-    /// Counts the refusals that were not logged, by kind.
-    unlogged: KeyedLogThrottle<String>,
+    log: RefusalLog,
 }
 
 impl RefusalReporter {
@@ -64,8 +69,7 @@ impl RefusalReporter {
             hub: hub.clone(),
             recent: recent.clone(),
             clock: clock.clone(),
-            period: None,
-            unlogged: KeyedLogThrottle::new("further requests were refused"),
+            log: RefusalLog::default(),
         }
     }
 
@@ -78,14 +82,65 @@ impl RefusalReporter {
         self.recent.add(&self.hub, refusals, self.clock.now());
         if should_log() {
             for refused in refusals {
-                self.log(refused, Instant::now());
+                self.log.add(&self.hub, refused, Instant::now());
             }
         }
     }
+}
 
+/// Reports refused connections. Anybody can name any hub without a token, so the refusals without a user have lists of
+/// their own, and push out no others.
+#[derive(Default)]
+pub(crate) struct RefusedConnections {
+    without_user: RecentRefusals,
+    log: Mutex<RefusalLog>,
+}
+
+impl RefusedConnections {
+    /// Keeps a refusal, in `recent` if it has a user. Logs it if `should_log` is true.
+    pub(crate) fn report(
+        &self,
+        hub: &HubName,
+        refused: &RefusedRequest,
+        recent: &RecentRefusals,
+        should_log: bool,
+    ) {
+        let lists = match refused.user {
+            Some(_) => recent,
+            None => &self.without_user,
+        };
+        lists.add(hub, std::slice::from_ref(refused), refused.time);
+        if should_log {
+            self.log.lock().add(hub, refused, Instant::now());
+        }
+    }
+
+    /// Returns the refusals that have no user.
+    pub(crate) fn snapshot(&self) -> Vec<(HubName, Refusals)> {
+        self.without_user.snapshot()
+    }
+}
+
+/// Logs refusals, up to a limit.
+struct RefusalLog {
+    /// The start of the current `LOG_PERIOD`, and the refusals since then.
+    period: Option<(Instant, Refusals)>,
+    /// Counts the refusals that were not logged, by kind.
+    unlogged: KeyedLogThrottle<String>,
+}
+
+impl Default for RefusalLog {
+    fn default() -> Self {
+        Self {
+            period: None,
+            unlogged: KeyedLogThrottle::new("further requests were refused"),
+        }
+    }
+}
+
+impl RefusalLog {
     /// Logs a refusal, or else counts it. Returns true if it was logged.
-    fn log(&mut self, refused: &RefusedRequest, now: Instant) -> bool {
-        let hub = &self.hub;
+    fn add(&mut self, hub: &HubName, refused: &RefusedRequest, now: Instant) -> bool {
         let request = refused.request.name;
         let error = refused.error.name.as_str();
         self.period.take_if(|(start, _)| now >= *start + LOG_PERIOD);
@@ -116,7 +171,7 @@ impl RefusalReporter {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::hub::{REFUSALS_MAX, RequestSummary};
+    use oncewire_core::hub::{REFUSALS_MAX, RequestSummary};
     use oncewire_protocol::wire::{AckError, ConnectionId, ErrorName};
 
     use super::*;
@@ -163,12 +218,16 @@ mod tests {
         let start = Instant::now();
         let mut lines = 0;
         for user in 0..1_000 {
-            lines += usize::from(reporter.log(&forbidden("sendToGroup", user), start));
+            lines += usize::from(
+                reporter
+                    .log
+                    .add(&hub(0), &forbidden("sendToGroup", user), start),
+            );
         }
         assert_eq!(lines, 25);
         let join = forbidden("joinGroup", 0);
-        assert!(reporter.log(&join, start));
-        assert!(!reporter.log(&join, start + LOG_PERIOD / 2));
-        assert!(reporter.log(&join, start + LOG_PERIOD));
+        assert!(reporter.log.add(&hub(0), &join, start));
+        assert!(!reporter.log.add(&hub(0), &join, start + LOG_PERIOD / 2));
+        assert!(reporter.log.add(&hub(0), &join, start + LOG_PERIOD));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 
 /// The combined replay progress of all hubs since the process started.
 #[derive(Debug, Default)]

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use oncewire_protocol::hub::SessionEnded;
-use oncewire_protocol::log::{EndReason, Time};
+use oncewire_core::hub::SessionEnded;
+use oncewire_core::log::{EndReason, Time};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 

@@ -1,6 +1,6 @@
 //! Converts running message totals to rates.
 
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 
 /// Message rates, in messages per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{BacklogRead, Input, Sweep};
-use oncewire_protocol::log::{Page, PageId};
+use oncewire_core::hub::{BacklogRead, Input, Sweep};
+use oncewire_core::log::{Page, PageId};
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc::WeakSender;
 

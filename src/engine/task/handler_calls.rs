@@ -13,11 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::hub::{
-    CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent,
-};
-use oncewire_protocol::log::{Disconnected, PresenceNotification};
-use oncewire_protocol::session::{Account, Charge, Pool};
+use oncewire_core::hub::{CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent};
+use oncewire_core::log::{Disconnected, PresenceNotification};
+use oncewire_core::session::{Account, Charge, Pool};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -373,7 +371,7 @@ impl<T> NotificationQueue<T> {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::session::Principal;
+    use oncewire_core::session::Principal;
     use oncewire_protocol::wire::UserId;
 
     use super::*;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use oncewire_protocol::hub::{CommandId, Hub, Stats};
-use oncewire_protocol::log::{AppendKey, FailureCertainty, Record, Time};
+use oncewire_core::hub::{CommandId, Hub, Stats};
+use oncewire_core::log::{AppendKey, FailureCertainty, Record, Time};
 use oncewire_protocol::wire::ErrorName;
 use prometheus_client::metrics::counter::Counter;
 
@@ -173,6 +173,7 @@ impl HubMetrics {
         add(&metrics.rewound_messages, stats.rewound_messages);
         add(&metrics.rewinds_incomplete, stats.rewinds_incomplete);
         add(&metrics.rewinds_compacted, stats.rewinds_compacted);
+        add(&metrics.replaced, stats.replaced);
         add(&metrics.history_evicted, stats.history_evicted);
         add(&metrics.token_renewals, stats.renewals);
         add(&metrics.token_revocations, stats.revocations);

@@ -25,12 +25,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
-use oncewire_protocol::driver::HubDriver;
-use oncewire_protocol::hub::{
+use oncewire_core::driver::HubDriver;
+use oncewire_core::hub::{
     self, AppendId, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, OpenError,
     OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
 };
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     AddressTag, Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
 };
 use oncewire_protocol::wire::{HubName, UserId};
@@ -174,7 +174,7 @@ impl SpawnedTask {
     }
 }
 
-/// The task of one hub. The protocol crate's `HubDriver` makes the decisions, and the task provides I/O
+/// The task of one hub. The core's `HubDriver` makes the decisions, and the task provides I/O
 /// and timers.
 pub(super) struct HubTask {
     driver: HubDriver,
@@ -527,7 +527,7 @@ impl HubTask {
             tracing::warn!(
                 hub = %self.name,
                 "the hub's history is full, so its oldest messages are dropped before they expire: to keep them \
-                 longer, raise history_bytes_max"
+                 longer, raise history_bytes_max, or message_memory_bytes_max if the history of all hubs has filled half of that"
             );
         }
         // Such a name is valid, so only `oncewire dev` warns of it.

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use futures_util::future::ready;
 use futures_util::stream;
-use oncewire_protocol::hub::{CheckpointConfig, DegradedSubscription};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{CheckpointConfig, DegradedSubscription};
+use oncewire_core::log::{
     Audience, DeliveryId, IdempotencyKey, MessageRef, MessageState, PageId, RequestDigest,
     Selection, Sent, Settlement, SubscriptionSettings, SubscriptionStart,
 };
@@ -179,6 +179,7 @@ impl Queue {
             ttl_seconds: 0,
             payload: Payload::text(text.to_owned().into()).unwrap(),
             metadata: Metadata::default(),
+            is_latest: false,
         };
         self.hub.execute(Action::send(sent), None).await.unwrap();
     }

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 use tempfile::TempDir;
 use tokio::sync::watch;
 

@@ -1,7 +1,7 @@
 //! Application commands that are expensive in time or memory.
 
-use oncewire_protocol::filter::Filter;
-use oncewire_protocol::log::{Audience, Selection, Sent};
+use oncewire_core::filter::Filter;
+use oncewire_core::log::{Audience, Selection, Sent};
 
 use super::*;
 use crate::engine::handle::commands::{CHEAP_FILTER_COST_MAX, CHEAP_GROUPS_MAX};
@@ -24,6 +24,7 @@ fn filtered_send(values: usize) -> Action {
             bytes: Bytes::from_static(b"filtered"),
         },
         metadata: Metadata::default(),
+        is_latest: false,
     })
 }
 

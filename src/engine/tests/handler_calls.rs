@@ -3,9 +3,9 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
-use oncewire_protocol::log::PresenceNotification;
-use oncewire_protocol::log::{Disconnected, HandlerReply};
+use oncewire_core::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
+use oncewire_core::log::PresenceNotification;
+use oncewire_core::log::{Disconnected, HandlerReply};
 use oncewire_protocol::wire::{EventName, UserId};
 use tokio::sync::watch;
 
@@ -459,7 +459,7 @@ async fn a_busy_inbox_does_not_starve_handler_responses() {
         async move {
             loop {
                 let queries = (0..2 * crate::engine::task::ITERATION_INPUTS_MAX)
-                    .map(|_| hub.has_sessions(oncewire_protocol::log::Audience::All));
+                    .map(|_| hub.has_sessions(oncewire_core::log::Audience::All));
                 futures_util::future::join_all(queries).await;
             }
         }

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use oncewire_protocol::hub::CheckpointConfig;
-use oncewire_protocol::log::{
+use oncewire_core::hub::CheckpointConfig;
+use oncewire_core::log::{
     Audience, ClusterRecord, IdempotencyKey, MessageRecord, RequestDigest, RequestParts, Selection,
     Sent,
 };
@@ -135,6 +135,7 @@ fn send_to_all() -> Action {
             bytes: Bytes::from_static(b"to all"),
         },
         metadata: Metadata::default(),
+        is_latest: false,
     })
 }
 
@@ -674,7 +675,7 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
         wall_clock(),
         true,
         0,
-        Some(oncewire_protocol::log::LogEpoch(0)),
+        Some(oncewire_core::log::LogEpoch(0)),
     ))])
     .await
     .unwrap();
@@ -742,7 +743,7 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
         wall_clock(),
         false,
         0,
-        Some(oncewire_protocol::log::LogEpoch(0)),
+        Some(oncewire_core::log::LogEpoch(0)),
     ))])
     .await
     .unwrap();
@@ -768,7 +769,7 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
 #[tokio::test]
 async fn the_busy_sockets_of_one_user_get_a_few_turns_in_a_round_however_many_they_are() {
     use crate::engine::{BUSY_READERS_PER_LANE_MAX, Lane};
-    use oncewire_protocol::session::Principal;
+    use oncewire_core::session::Principal;
 
     const ROUNDS: usize = 10;
     let engine = Engine::new(

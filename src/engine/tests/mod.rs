@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::StreamExt;
-use oncewire_protocol::hub::{Attachment, Hub, OpenError, SocketEnd};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Attachment, Hub, OpenError, SocketEnd};
+use oncewire_core::log::{
     Body, FailureCertainty, MessageRecord, Offset, Permission, Record, SessionIdentity,
 };
-use oncewire_protocol::session::{Request, SharedOutbox, TransmitStatus};
+use oncewire_core::session::{Request, SharedOutbox, TransmitStatus};
 use oncewire_protocol::wire::{
     AckError, ConnectionId, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata,
     Payload, PayloadKind, ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream,
@@ -200,6 +200,7 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
             address: None,
+            is_hidden: false,
         },
         roles: vec!["webpubsub.sendToGroup.room".to_owned()],
         groups: groups.iter().map(|name| group(name)).collect(),
@@ -222,6 +223,7 @@ fn publish(text: &'static str, ack_id: u64) -> Upstream {
         ack_id: Some(ack_id),
         no_echo: false,
         ttl_seconds: 0,
+        is_latest: false,
     }
 }
 

@@ -1,6 +1,6 @@
 //! The limit on the replays that run at once. The clock is paused, so all times are exact.
 
-use oncewire_protocol::log::WebhookRecord;
+use oncewire_core::log::WebhookRecord;
 use tokio::time::{Instant, sleep};
 
 use super::*;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use oncewire_protocol::hub::CheckpointConfig;
-use oncewire_protocol::log::{Audience, CheckpointError};
+use oncewire_core::hub::CheckpointConfig;
+use oncewire_core::log::{Audience, CheckpointError};
 use tempfile::TempDir;
 
 use super::*;

@@ -1,9 +1,9 @@
 //! The rules of a single gateway's hubs, and hubs with lasting state.
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Audience, Body, ClientKey, MESSAGE_ID_KEY, Producer, Rewind, Selection, Sent, TransactionItem,
 };
-use oncewire_protocol::session::Principal;
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 use tempfile::TempDir;
 
@@ -78,6 +78,7 @@ fn send_with(key: &str, id: &str) -> Action {
             bytes: Bytes::from_static(b"hi"),
         },
         metadata: Metadata::new([(key, id)]).unwrap(),
+        is_latest: false,
     })
 }
 
@@ -168,6 +169,7 @@ fn sent_to(group: &str) -> Sent {
             bytes: Bytes::from_static(b"hi"),
         },
         metadata: Metadata::default(),
+        is_latest: false,
     }
 }
 
@@ -219,6 +221,7 @@ async fn history_waits_for_a_confirmation_before_it_is_deleted() {
         (difference(&engine), &engine.hub_rules()[0].1.rules),
         (None, &with_history.rules("chat"))
     );
+    execute(&engine, Action::send(sent_to("room.1"))).await;
 
     reload(&engine, load("")).await;
     assert!(
@@ -234,8 +237,35 @@ async fn history_waits_for_a_confirmation_before_it_is_deleted() {
         .unwrap();
     assert_eq!(
         change.deletes.as_deref(),
-        Some("all history (the hub has 0 messages), and the whole retained log")
+        Some("all history (the hub has 1 messages), and the whole retained log")
     );
+}
+
+#[tokio::test]
+async fn opening_many_closed_hubs_does_not_fill_memory_with_their_history() {
+    const MESSAGE_BYTES: usize = 900_000;
+    let directory = TempDir::new().unwrap();
+    let config = load(&format!("message_memory_bytes_max = 4194304\n{HISTORY}"));
+    let engine = start(store(directory.path()).await, config, CLOSE_IMMEDIATELY, 0).await;
+    let names = Vec::from_iter((0..12).map(|number| HubName::new(&format!("h{number}")).unwrap()));
+    for name in &names {
+        let mut sent = sent_to("room.1");
+        sent.payload.bytes = vec![b'x'; MESSAGE_BYTES].into();
+        let hub = engine.get_or_create_hub(name).await.unwrap();
+        hub.execute(Action::send(sent), None).await.unwrap();
+        drop(hub);
+        sweep_until(&engine, || open_files(&directory) == 0).await;
+    }
+
+    let pool = engine.0.budget.history();
+    for name in &names {
+        let hub = engine.get_or_create_hub(name).await.unwrap();
+        assert_eq!(hub.query(Hub::history_size).await.unwrap().messages, 1);
+        assert!(pool.used() < 3 * pool.capacity(), "{}", pool.used());
+        while !hub.is_idle().await {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
 }
 
 #[tokio::test]

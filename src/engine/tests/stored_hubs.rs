@@ -52,7 +52,7 @@ impl Store for FaultyStore {
         let decrement = |open_failures: u64| open_failures.checked_sub(1);
         if self
             .open_failures
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
             .is_ok()
         {
             let error = StoreError {

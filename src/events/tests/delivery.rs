@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oncewire_protocol::hub::ConnectedEvent;
-use oncewire_protocol::log::HandlerState;
+use oncewire_core::hub::ConnectedEvent;
+use oncewire_core::log::HandlerState;
 
 use super::*;
 use crate::engine::{ConnectError, ConnectResponse, EventError, EventHandlers, HandlerResponse};

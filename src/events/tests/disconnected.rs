@@ -45,7 +45,7 @@ async fn a_retryable_failure_is_retried_with_the_same_id() {
 
 #[tokio::test]
 async fn a_non_retryable_status_completes_the_notification() {
-    for code in [204, 302, 400, 404, 429] {
+    for code in [204, 302, 400, 404] {
         let application = FakeApplication::start(move |_| status(code)).await;
         assert!(
             application

@@ -21,9 +21,9 @@ use axum::http::{HeaderMap, Method, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::hub::UserEvent;
-use oncewire_protocol::log::{Disconnected, EventId, EventSubject, SessionIdentity, Time};
-use oncewire_protocol::session::{Account, Principal};
+use oncewire_core::hub::UserEvent;
+use oncewire_core::log::{Disconnected, EventId, EventSubject, SessionIdentity, Time};
+use oncewire_core::session::{Account, Principal};
 use oncewire_protocol::wire::{
     ConnectionId, EventName, GroupName, HubName, Metadata, Payload, PayloadKind, Subprotocol,
     UserId,
@@ -180,6 +180,7 @@ fn subject(id: &str) -> EventSubject {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
             address: None,
+            is_hidden: false,
         },
         state: None,
     }

@@ -9,7 +9,6 @@ use hyper_util::service::TowerToHyperService;
 use rcgen::generate_simple_self_signed;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -34,7 +33,7 @@ impl TlsApplication {
         let key =
             PrivateKeyDer::from_pem_slice(certified_key.signing_key.serialize_pem().as_bytes())
                 .unwrap();
-        let mut tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let mut tls = ServerConfig::builder_with_provider(Arc::new(crate::crypto::provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::HumanBytes;
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 use oncewire_protocol::wire::HubName;
 use rustix::fs::OFlags;
 

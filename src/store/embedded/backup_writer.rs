@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::log::{LogEpoch, Offset, PageId};
+use oncewire_core::log::{LogEpoch, Offset, PageId};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::BackupDirectory;

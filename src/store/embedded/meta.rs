@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
-use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset};
+use oncewire_core::log::{CheckpointKey, LogEpoch, Offset};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;

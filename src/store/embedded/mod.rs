@@ -1,7 +1,7 @@
 //! The embedded store, which keeps each hub's log on local disk, or in memory if the hub's durability is
 //! `memory`.
 //!
-//! It manages files, commits and durability. The meaning of records is left to `oncewire_protocol`. On disk,
+//! It manages files, commits and durability. The meaning of records is left to `oncewire_core`. On disk,
 //! durability `sync` syncs each commit, whereas `os` only hands it to the operating system. All hubs
 //! share a few threads, and hubs that commit at the same time share one sync. See `log/committer.rs`.
 //!
@@ -91,8 +91,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::hub::{StoragePressure, StoreSpace};
-use oncewire_protocol::log::Time;
+use oncewire_core::hub::{StoragePressure, StoreSpace};
+use oncewire_core::log::Time;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use oncewire_protocol::hub::PAGE_OVERHEAD_BYTES;
-use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, Record};
+use oncewire_core::hub::PAGE_OVERHEAD_BYTES;
+use oncewire_core::log::{CheckpointKey, LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::{Backup, HubBackupOutcome};

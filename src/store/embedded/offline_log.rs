@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::{Offset, PageId};
+use oncewire_core::log::{Offset, PageId};
 
 use super::disk::Disk;
 use super::meta::StoredMeta;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::log::PageId;
+use oncewire_core::log::PageId;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 

@@ -1,6 +1,6 @@
 //! A record batch: the records of one commit, stored as one frame of a segment. The frame's items are the
 //! records, and their numbers are the offsets. Its payload has for each record its length, u32 LE, and then the
-//! record in the encoding of `oncewire_protocol::log`.
+//! record in the encoding of `oncewire_core::log`.
 //!
 //! In a copy of a damaged segment, a frame without a payload is a placeholder for the records that are lost.
 
@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
-use oncewire_protocol::log::{Offset, RECORD_VERSION, Record, RecordError};
+use oncewire_core::log::{Offset, RECORD_VERSION, Record, RecordError};
 
 use super::errors::damaged;
 use super::frames::{Frame, FrameBuffer};

@@ -1,4 +1,4 @@
-//! The writes of a repair. What a hub keeps is decided by [`oncewire_protocol::hub::Repair`].
+//! The writes of a repair. What a hub keeps is decided by [`oncewire_core::hub::Repair`].
 //!
 //! A repair can be interrupted after any step, and run again:
 //!
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::log::{LogEpoch, Offset, PageId, Time};
+use oncewire_core::log::{LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 use rustix::fs::OFlags;
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use oncewire_protocol::log::{LogEpoch, Offset};
+use oncewire_core::log::{LogEpoch, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::Backup;

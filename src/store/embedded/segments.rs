@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 use parking_lot::Mutex;
 
 use super::disk::{Disk, remove_if_present, sync_file};

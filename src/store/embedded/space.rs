@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use oncewire_protocol::hub::{FreeSpace, SpaceReport, SpaceUse, StoragePressure, StoreSpace};
+use oncewire_core::hub::{FreeSpace, SpaceReport, SpaceUse, StoragePressure, StoreSpace};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, OFlags};
 

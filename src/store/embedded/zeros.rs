@@ -23,7 +23,7 @@ pub struct ZerosAhead {
 
 impl ZerosAhead {
     /// Writes zeros to the start of `unused`, the reserved space after a new frame of `frame_bytes`, if that frame has used up
-    /// the earlier zeros. Call it just before the frame's sync.
+    /// the earlier zeros. Call it just before the frame's sync. Writes none after a large frame, or while space is low.
     pub fn refill(
         &mut self,
         file: &dyn DiskFile,

@@ -1,5 +1,5 @@
 //! The [`Cluster`] implementation of the NATS store: the heartbeat log, liveness probes and the status
-//! report. `oncewire_protocol::cluster` decides from the heartbeats which gateways are alive.
+//! report. `oncewire_core::cluster` decides from the heartbeats which gateways are alive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use async_nats::{Client, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::{BootId, Offset};
+use oncewire_core::log::{BootId, Offset};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -126,8 +126,11 @@ pub fn send_probe(
     let connection = Arc::clone(connection);
     let subject = probe_subject(&connection, boot);
     async move {
-        let response = timeout(PROBE_TIMEOUT, connection.requester.ask(subject)).await;
-        let Ok(Some(response)) = response else {
+        let requester = &connection.requester;
+        let response = requester
+            .timeout(PROBE_TIMEOUT, requester.ask(subject))
+            .await;
+        let Some(Some(response)) = response else {
             return ProbeResult::Unknown;
         };
         match response.status {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Buf as _;
-use oncewire_protocol::hub::StoredParts;
-use oncewire_protocol::log::{
+use oncewire_core::hub::StoredParts;
+use oncewire_core::log::{
     CHECKPOINT_VERSION, CheckpointError, CheckpointKey, DefinitionsCheckpoint, LogEpoch, Offset,
 };
 use oncewire_protocol::wire::HubName;

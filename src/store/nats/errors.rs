@@ -7,6 +7,9 @@ use crate::store::{StoreError, StoreErrorCause};
 const LOSS_ADVICE: &str = ". Restore a backup. Or run `oncewire log repair --restored --config FILE --hub HUB`, which keeps what is \
                            left if that fits together, or `oncewire log repair --discard --config FILE`, which empties each lost hub. \
                            The gateways may keep running during a repair";
+/// The advice for a connection that NATS has refused because it has too many.
+pub const CONNECTIONS_ADVICE: &str = "raise max_connections of the NATS account and of the NATS servers. Each gateway \
+                                      needs one connection, plus one for each server of a NATS cluster";
 
 /// Returns a transient error, for which a retry may succeed. Like all errors here it is definite: it states
 /// that the operation has stored nothing. If the operation may have stored something, pass the error to
@@ -39,4 +42,9 @@ pub fn history_lost(stream: &str, evidence: &str) -> StoreError {
 /// Removes `LOSS_ADVICE` from the detail of a `history_lost` error, which leaves the evidence.
 pub fn strip_loss_advice(detail: &str) -> &str {
     detail.trim_end_matches(LOSS_ADVICE)
+}
+
+/// Returns true if the text of a failed connect says that the server or the account has too many connections.
+pub fn is_connection_limit(error: &str) -> bool {
+    error.to_ascii_lowercase().contains("connections exceeded")
 }

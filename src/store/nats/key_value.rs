@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_nats::{HeaderMap, header};
 use bytes::{Buf, Bytes};
-use oncewire_protocol::log::LogEpoch;
+use oncewire_core::log::LogEpoch;
 use oncewire_protocol::wire::HubName;
 use serde::{Deserialize, Serialize};
 

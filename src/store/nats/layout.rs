@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::stream::{
     Config, DiscardPolicy, Republish, RetentionPolicy, StorageType,
 };
-use oncewire_protocol::log::{Body, LogEpoch, ReserveClass, SubscriptionRecord};
+use oncewire_core::log::{Body, LogEpoch, ReserveClass, SubscriptionRecord};
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 

@@ -7,9 +7,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, join, ready};
 use futures_util::stream::StreamExt;
-use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record};
+use oncewire_core::log::{LogEpoch, Offset, PageId, Record};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::checkpoints::CheckpointSets;
 use super::client::connection::Connection;
@@ -200,17 +201,19 @@ impl Log for NatsLog {
                     sequence
                 }
             };
-            drop(last_end_query);
-            // The end offset depends on the number of records in the last batch, so wait for that batch.
-            fetcher
-                .wait_for(|state| (state.last_sequence >= sequence).then_some(state.end))
-                .await
+            Result::<u64>::Ok(sequence)
         }));
-        let space = Arc::clone(&self.fetcher.connection().space);
-        let no_leader_error =
-            transient("no leader reported the end of the log: are most of the servers up?");
-        let timeout_error = move |_| space.explain_error(no_leader_error);
-        async move { task.await.map_err(transient)?.map_err(timeout_error)? }.boxed()
+        let fetcher = Arc::clone(&self.fetcher);
+        async move {
+            let Ok(sequence) = task.await.map_err(transient)? else {
+                let error =
+                    transient("no leader reported the end of the log: are most of the servers up?");
+                return Err(fetcher.connection().space.explain_error(error));
+            };
+            // The end offset depends on the number of records in the last batch, so wait for that batch.
+            fetcher.wait_for_end(sequence?).await
+        }
+        .boxed()
     }
 
     fn stored_bytes(&self) -> BoxFuture<'static, Result<u64>> {
@@ -298,7 +301,9 @@ impl Log for NatsLog {
         let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
         let prefix = prefix.to_owned();
         let load = async move {
-            let mut parts = checkpoint_sets.load_newest().await?;
+            // Spawn a task, so that a caller that stops polling does not keep its part of the budget of reads.
+            let task = tokio::spawn(async move { checkpoint_sets.load_newest().await });
+            let mut parts = AbortOnDropHandle::new(task).await.map_err(transient)??;
             parts.retain(|key, _| key.starts_with(&prefix));
             Ok(futures_util::stream::iter(parts)
                 .chunks(PAGE_CHECKPOINTS_MAX)

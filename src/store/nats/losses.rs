@@ -20,7 +20,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Buf;
 use futures_util::future::join_all;
-use oncewire_protocol::log::LogEpoch;
+use oncewire_core::log::LogEpoch;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};

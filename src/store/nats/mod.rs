@@ -42,8 +42,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, join_all};
-use oncewire_protocol::hub::{StoragePressure, StoreSpace};
-use oncewire_protocol::log::{BootId, Time};
+use oncewire_core::hub::{StoragePressure, StoreSpace};
+use oncewire_core::log::{BootId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
@@ -134,10 +134,17 @@ impl NatsStore {
 
     /// Reads the clock of NATS, with which all gateways must agree. Command-line tools use it in place of their own
     /// machine's, which nothing checks: a hub's time never goes back, so a clock that is ahead would stay in it.
+    /// In a debug build, the Unix time in `ONCEWIRE_TEST_NATS_CLOCK_SECONDS` replaces it.
     ///
     /// # Errors
     /// Fails if NATS does not respond, or does not tell its time.
     pub async fn now(&self) -> Result<Time, StoreError> {
+        if cfg!(debug_assertions)
+            && let Ok(text) = std::env::var("ONCEWIRE_TEST_NATS_CLOCK_SECONDS")
+            && let Ok(seconds) = text.parse::<u64>()
+        {
+            return Ok(Time(seconds.saturating_mul(1000)));
+        }
         let stream = StreamKind::Heartbeats.stream(&self.connection);
         let info = self.connection.with_retries(|| stream.info()).await?;
         let time = info.and_then(|info| info.server_time());

@@ -17,13 +17,14 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use futures_util::future::try_join_all;
-use oncewire_protocol::log::PageId;
+use oncewire_core::log::PageId;
 use tokio::sync::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::client::connection::{Connection, REQUEST_TIMEOUT};
+use super::client::read_budget::READ_BYTES;
 use super::client::space::Priority;
-use super::client::stream::{READ_BYTES, Stream, StreamInfo};
+use super::client::stream::{Stream, StreamInfo};
 use super::errors::transient;
 use super::layout::StreamKind;
 use crate::store::StoreErrorCause;
@@ -191,9 +192,11 @@ impl Pages {
     /// Makes one attempt to read a page. Only a leader with a valid lease can make it return `None`.
     async fn try_read(&self, subject: &str) -> Result<Option<Bytes>> {
         let info = self.info(subject).await?;
-        if info.is_none_or(|info| info.state.subjects.is_empty()) {
+        let Some(count) = info.and_then(|info| info.state.subjects.into_values().next()) else {
             return Ok(None);
-        }
+        };
+        let bytes = (count as usize).saturating_mul(PIECE_BYTES).min(READ_BYTES);
+        let reservation = self.stream.connection.reads.reserve(bytes).await;
         let mut pieces = Vec::new();
         for message in self.stream.read_direct(subject, 1, READ_BYTES).await? {
             pieces.push(message.bytes);
@@ -201,6 +204,9 @@ impl Pages {
         let mut next_sequence = 1;
         loop {
             if let Some(page) = assemble(&pieces) {
+                if let Some(reservation) = reservation {
+                    reservation.complete();
+                }
                 return Ok(Some(page));
             }
             // The replica that served the direct read may lag or have gaps, so ask the leader for every piece.

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::hub::{Hub, SpaceUse};
-use oncewire_protocol::log::{BootId, LogEpoch, Offset, PageId, Time};
+use oncewire_core::hub::{Hub, SpaceUse};
+use oncewire_core::log::{BootId, LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 

@@ -1,16 +1,14 @@
 //! The settings of the NATS store, and the stream and subject names derived from them.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_nats::ServerAddr;
 use oncewire_protocol::wire::HubName;
 use url::{Position, Url};
 
-use super::errors::misconfigured;
+use super::client::tls;
 use crate::config::Secret;
-use crate::http;
-use crate::pem;
 use crate::store::StoreError;
 
 /// The number of bytes by which a log record may be larger than the published message that it contains.
@@ -57,27 +55,16 @@ impl NatsSettings {
         self.tls_ca.is_some() || self.tls_cert_and_key.is_some() || self.urls.iter().any(is_tls)
     }
 
-    /// Checks that the NATS client can read the TLS files. The client reads them itself at each handshake, and silently
-    /// skips a certificate or key that follows a byte order mark, or that does not start a line.
+    /// Checks that the TLS files can be used.
     ///
     /// # Errors
-    /// Fails if a file is unreadable or has such a flaw. The error names the setting and the file.
+    /// Fails if a file is unreadable or invalid. The error names the setting and the file.
     pub fn check_tls_files(&self) -> Result<(), StoreError> {
-        let (certificate, key) = self.tls_cert_and_key.clone().unzip();
-        for (setting, path) in [
-            ("nats_tls_ca", &self.tls_ca),
-            ("nats_tls_cert", &certificate),
-            ("nats_tls_key", &key),
-        ] {
-            let Some(path) = path else { continue };
-            pem::read(path).map_err(|error| misconfigured(format!("{setting}: {error}")))?;
-            refuse_byte_order_mark(setting, path)?;
+        if self.requires_tls() {
+            tls::read_authorities(self.tls_ca.as_deref())?;
         }
-        if self.requires_tls()
-            && self.tls_ca.is_none()
-            && let Some(path) = http::system_ca_file()
-        {
-            refuse_byte_order_mark("SSL_CERT_FILE", &path)?;
+        if let Some((certificate, key)) = &self.tls_cert_and_key {
+            tls::read_certificate(certificate, key)?;
         }
         Ok(())
     }
@@ -140,16 +127,6 @@ impl NatsSettings {
     pub(super) fn hub_of(&self, stream: &str) -> Option<HubName> {
         hub_of_token(stream.strip_prefix(&self.stream("H_"))?)
     }
-}
-
-fn refuse_byte_order_mark(setting: &str, path: &Path) -> Result<(), StoreError> {
-    if pem::has_byte_order_mark(path) {
-        return Err(misconfigured(format!(
-            "{setting}: {} has a byte order mark (BOM): save the file as UTF-8 without one",
-            path.display()
-        )));
-    }
-    Ok(())
 }
 
 /// Returns a server's URL with only its scheme, host and port, because the rest may hold a password.

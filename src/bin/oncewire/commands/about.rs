@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use oncewire::rest::API_SUPPORTED_VERSIONS;
 use oncewire::store::{DIRECTORY_VERSION, NATS_LAYOUT_VERSION, NATS_VERSION_MIN};
-use oncewire_protocol::log::{CHECKPOINT_VERSION, RECORD_VERSION};
+use oncewire_core::log::{CHECKPOINT_VERSION, RECORD_VERSION};
 
 /// The text that `oncewire` prints when run without arguments.
 pub const FIRST_STEPS: &str = "\

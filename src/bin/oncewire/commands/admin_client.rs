@@ -28,28 +28,18 @@ const LIMITS: Limits = Limits {
 #[derive(Debug, Args)]
 pub struct AdminArgs {
     /// URL of the gateway's admin listener. In a cluster, you can use any gateway [default: admin_listen from
-    /// the configuration file, else http://127.0.0.1:7081]
+    /// its variable or the configuration file, else http://127.0.0.1:7081]
     #[arg(long, value_name = "URL", env = "ONCEWIRE_ADMIN_URL", value_parser = parse_public_url)]
     pub url: Option<Url>,
 
-    /// Admin key of the gateway. You don't need one for `oncewire dev`. Prefer the environment variable,
+    /// Admin key of the gateway. You don't need one for `oncewire dev`. Prefer ONCEWIRE_ADMIN_KEY,
     /// because other users of the machine can see the command line
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = parse_secret)]
+    #[arg(long, value_name = "KEY", value_parser = parse_secret)]
     admin_key: Option<Secret>,
 
     /// Configuration file of the gateway. The command reads admin_listen and admin_key from this file
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
     config: Option<PathBuf>,
-
-    /// The gateway's admin address. Reading its variable lets the command run without flags in the gateway's
-    /// container
-    #[arg(
-        long,
-        value_name = "ADDRESS:PORT",
-        env = "ONCEWIRE_ADMIN_LISTEN",
-        hide = true
-    )]
-    admin_listen: Option<SocketAddr>,
 
     /// PEM file with the certificates to trust, if a proxy serves the admin listener over HTTPS
     #[arg(long, value_name = "FILE")]
@@ -62,12 +52,10 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Loads the settings that are needed to reach the gateway, such as `admin_listen` and `admin_key`.
     pub fn load_config(&self) -> Result<Config, Failure> {
-        let mut overrides = Overrides {
+        let overrides = Overrides {
             admin_key: self.admin_key.clone(),
-            admin_listen: self.admin_listen,
-            ..Overrides::default()
+            ..self.defaults.with_env()
         };
-        overrides.storage.defaults = self.defaults.clone();
         Config::load_for_admin(self.config.as_deref(), overrides).map_err(usage_failure)
     }
 }

@@ -13,8 +13,8 @@ use oncewire::gateway::nats_settings;
 use oncewire::store::{
     Cluster, ClusterReport, NatsStore, ProbeResult, Store, StoreError, StreamReport,
 };
-use oncewire_protocol::cluster::{HEARTBEAT_INTERVAL_MS, LAG_MS_MAX};
-use oncewire_protocol::log::{Body, ClusterRecord, HealthStatus, NodeName, NodeStatus};
+use oncewire_core::cluster::{HEARTBEAT_INTERVAL_MS, LAG_MS_MAX};
+use oncewire_core::log::{Body, ClusterRecord, HealthStatus, NodeName, NodeStatus};
 
 use super::table::format_table;
 use crate::args::ClusterArgs;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::parser::ValueSource;
 use clap::{Args, Subcommand};
-use oncewire::config::{Config, FlatConfig, Store};
+use oncewire::config::{Config, FlatConfig, Store, Variables};
 use oncewire::gateway::{Gateway, Storage, nats_settings};
 use oncewire::store::MemoryStore;
 use oncewire::telemetry::LogFilter;
@@ -100,7 +100,11 @@ async fn check(args: &ConfigArgs) -> Result<(), Failure> {
     for warning in warnings {
         print(&format!("warning: {warning}"))?;
     }
-    print("the configuration is valid")
+    print(&serve::describe_file(args.file()))?;
+    match args.file() {
+        Some(_) => print("the configuration is valid"),
+        None => print("the flags and environment variables are valid"),
+    }
 }
 
 /// Prints each setting with its value and its source: a flag, a variable, the file or the default.
@@ -118,13 +122,15 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
         .map_err(usage_failure)?;
     let file_keys = FlatConfig::keys_in(&text);
     let override_sources_by_key = override_sources();
+    let variables = Variables::from_env();
     let mut entries: Vec<_> = settings.display_entries().collect();
     entries.sort_by_key(|(key, _)| key.starts_with("hubs."));
     for (key, value) in entries {
-        let source = match override_sources_by_key.get(key) {
-            Some(source) => source,
-            None if file_keys.contains(key) => "file",
-            None => "default",
+        let source = match (override_sources_by_key.get(key), variables.name_of(key)) {
+            (Some(source), _) => source.clone(),
+            (None, Some(name)) => format!("variable {name}"),
+            (None, None) if file_keys.contains(key) => "file".to_owned(),
+            (None, None) => "default".to_owned(),
         };
         match value {
             Some(value) => print(&format!("{:<59} # {source}", format!("{key} = {value}")))?,
@@ -136,7 +142,7 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Parses this process's command line again, and maps each configuration key that a flag or environment
+/// Parses this process's command line again, and maps each configuration key that a flag or a flag's own
 /// variable sets to a description of that source, such as `flag --listen`. This relies on each clap argument
 /// having the name of its configuration key as its id.
 fn override_sources() -> BTreeMap<String, String> {

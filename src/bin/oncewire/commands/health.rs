@@ -54,7 +54,7 @@ pub fn run(args: &HealthArgs) -> Result<(), Failure> {
     };
     let address = match args.address {
         Some(address) => address,
-        None => Config::load_for_lookup(args.config.as_deref(), &args.defaults)
+        None => Config::load_for_lookup(args.config.as_deref(), args.defaults.with_env())
             .map_err(usage_failure)?
             .admin_listen
             .unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into()),

@@ -22,13 +22,15 @@ mod subscription;
 mod table;
 mod token;
 
+use std::any::TypeId;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
-use oncewire::config::{has_credentials, mask_value};
+use oncewire::config::{Variables, check_path, has_credentials, mask_value};
 
 use crate::failure::{Failure, print};
 use client::{listen, send};
@@ -75,11 +77,10 @@ enum Command {
     #[command(after_help = dev::NOTES)]
     Dev(dev::DevArgs),
     /// Run a gateway for production, until SIGTERM or SIGINT.
-    #[command(
-        after_help = "When the gateway is ready, it prints its endpoint. On a terminal it prints the whole\n\
-                            connection string, which contains the access key.\n\n\
-                            Flags override environment variables, which override the configuration file."
-    )]
+    #[command(after_help = "When the gateway is ready, it prints its endpoint.\n\n\
+                      Each top-level setting with a plain value or a list is also an environment\n\
+                      variable: ONCEWIRE_ and its name in capitals, such as ONCEWIRE_DATA_DIR.\n\
+                      Flags override environment variables, which override the configuration file.")]
     Serve(Box<serve::ServeArgs>),
     /// Run a gateway for one test. The Python and npm packages call this.
     #[command(hide = true)]
@@ -139,15 +140,16 @@ impl Cli {
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 
-    /// Returns the command definition, adjusted so that it ignores empty environment variables and leaves the
-    /// values of variables that hold credentials out of `--help`.
+    /// Returns the command definition, adjusted so that it checks paths, ignores empty environment variables, and
+    /// leaves the values of variables that hold credentials out of `--help`.
     fn definition() -> clap::Command {
-        sanitize_env_args(Self::command())
+        sanitize_args(Self::command())
     }
 }
 
 /// Like [`clap::Error::exit`], but masks the argument that the error quotes, because it may be a secret. An
-/// argument that looks like a misspelt flag, subcommand or choice is not masked.
+/// argument that looks like a misspelt flag, subcommand or choice is not masked. If a variable has the
+/// rejected value, the message names that variable, because clap names only the flag.
 fn exit_without_secrets(error: &clap::Error) -> ! {
     let context = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
@@ -163,21 +165,36 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
         ContextKind::InvalidSubcommand => rejected.bytes().all(is_name_byte),
         _ => error.get(ContextKind::SuggestedValue).is_some() && rejected.bytes().all(is_name_byte),
     };
-    if is_misspelled_name {
+    let variables = Variables::from_env();
+    let is_typed = std::env::args_os().any(|argument| argument == rejected.as_str());
+    let variable = variables.name_with_value(rejected).filter(|_| !is_typed);
+    if is_misspelled_name && variable.is_none() {
         error.exit();
     }
     // Render without colours, because `mask_value` looks for the value in quotes, and escape codes would come
     // between the quotes and the value.
-    let message = mask_value(&error.render().to_string(), rejected);
+    let mut message = mask_value(&error.render().to_string(), rejected);
+    if let Some(name) = variable {
+        message = format!("{name}: {message}");
+    }
     let _ = std::io::stderr().write_all(message.as_bytes());
     std::process::exit(error.exit_code())
 }
 
-/// Applies [`ignore_empty_env`] and [`hide_credentials`] to every argument of every subcommand.
-fn sanitize_env_args(command: clap::Command) -> clap::Command {
+/// Applies [`sanitize_env_arg`] and [`check_path_arg`] to every argument of every subcommand.
+fn sanitize_args(command: clap::Command) -> clap::Command {
     command
-        .mut_args(sanitize_env_arg)
-        .mut_subcommands(sanitize_env_args)
+        .mut_args(|argument| check_path_arg(sanitize_env_arg(argument)))
+        .mut_subcommands(sanitize_args)
+}
+
+/// Makes an argument of the type `PathBuf` refuse the paths that [`check_path`] refuses.
+fn check_path_arg(argument: Arg) -> Arg {
+    if argument.get_value_parser().type_id() != TypeId::of::<PathBuf>() {
+        return argument;
+    }
+    argument
+        .value_parser(PathBufValueParser::new().try_map(|path| check_path(&path).map(|()| path)))
 }
 
 /// Treats an empty environment variable as unset, because Docker Compose files pass undefined variables as

@@ -6,7 +6,7 @@ use axum::http::Method;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use oncewire::engine::{self, format_time};
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 
 use super::rest_client::{RestArgs, RestClient};
 use crate::failure::{Failure, print};

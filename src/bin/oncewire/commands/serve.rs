@@ -1,11 +1,10 @@
 //! `oncewire serve`: runs the gateway, configured by flags, the environment and a file.
 
-use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, CommandFactory as _};
-use oncewire::config::{Config, NodeArgs, Overrides, Secret, variable_advice};
+use oncewire::config::{Config, NodeArgs, Overrides, Secret, Variables};
 use oncewire::gateway::Gateway;
 use oncewire::telemetry;
 
@@ -26,7 +25,7 @@ pub struct ServeArgs {
     #[arg(long, requires = "demo")]
     demo_kill: bool,
 
-    /// Print the connection string, which contains the access key, even if standard output is not a terminal
+    /// Print the connection string, which contains the access key
     #[arg(long, env = "ONCEWIRE_PRINT_CONNECTION_STRING", value_parser = BoolishValueParser::new())]
     print_connection_string: bool,
 
@@ -47,6 +46,7 @@ impl ServeArgs {
         Overrides {
             log: self.logging.filter.clone(),
             cluster: self.node.clone(),
+            variables: Variables::from_env(),
             ..self.settings.clone()
         }
     }
@@ -56,17 +56,16 @@ impl ServeArgs {
 pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     let (config, access_key) = load_config(args.config.as_deref(), args)?;
     telemetry::init(args.logging.format, &config.log).map_err(usage_failure)?;
+    tracing::info!("{}", describe_file(args.config.as_deref()));
     for warning in warnings(&config) {
         tracing::warn!("{warning}");
     }
     let reload_source = Some((args.config.as_deref(), args.overrides()));
-    // By default, print the key only to a terminal. Output that goes elsewhere, such as to a container log,
-    // is usually stored, which would leak the key.
-    let shows_key = args.print_connection_string || std::io::stdout().is_terminal();
     let prepare = |gateway: Gateway| gateway.with_supervisor(args.demo_kill);
     lifecycle::run(config, reload_source, prepare, |addresses, config| {
         let endpoint = endpoint(addresses, config)?;
-        let ready_line = if shows_key {
+        // Even a terminal's output may be stored, as in the log of `docker run -t`.
+        let ready_line = if args.print_connection_string {
             connection_string(&endpoint, &access_key)
         } else {
             format!("ready: {endpoint}")
@@ -86,22 +85,32 @@ pub fn load_config(file: Option<&Path>, args: &ServeArgs) -> Result<(Config, Sec
     Ok((config, access_key))
 }
 
+/// Returns a line that says which configuration file was read, if any.
+pub fn describe_file(file: Option<&Path>) -> String {
+    let Some(file) = file else {
+        return "read no configuration file: name one with --config or ONCEWIRE_CONFIG".to_owned();
+    };
+    let path = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    format!("read the configuration file {}", path.display())
+}
+
 /// Returns the configuration's warnings, plus one for each environment variable that looks misspelt.
 pub fn warnings(config: &Config) -> Vec<String> {
     let mut warnings: Vec<_> = config.warnings().iter().map(ToString::to_string).collect();
     let command = Cli::command();
-    let arguments = command
-        .get_subcommands()
-        .flat_map(clap::Command::get_arguments);
-    let known_variables: Vec<&str> = arguments
-        .filter_map(|argument| argument.get_env()?.to_str())
-        .collect();
-    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        if let Some(suggestion) = variable_advice(&name, &known_variables) {
-            warnings.push(format!(
-                "the environment variable {name} is unknown: did you mean {suggestion}?"
-            ));
-        }
+    for (name, suggestion) in Variables::from_env().misspellings(&flag_variables(&command)) {
+        warnings.push(format!(
+            "the environment variable {name} is unknown: did you mean {suggestion}?"
+        ));
     }
     warnings
+}
+
+/// Returns the environment variables of the flags of `command` and of all its subcommands.
+fn flag_variables(command: &clap::Command) -> Vec<&str> {
+    let own = command
+        .get_arguments()
+        .filter_map(|argument| argument.get_env()?.to_str());
+    own.chain(command.get_subcommands().flat_map(flag_variables))
+        .collect()
 }

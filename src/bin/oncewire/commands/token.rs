@@ -4,17 +4,16 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use oncewire::auth::ClientGrant;
-use oncewire::config::{
-    Config, DEVELOPMENT_KEY, Overrides, Scheme, Secret, parse_public_url, parse_secret,
-};
+use oncewire::config::{Overrides, Secret, parse_public_url, parse_secret};
 use oncewire::engine;
-use oncewire_protocol::log::ProducerEpoch;
-use oncewire_protocol::session::Permissions;
+use oncewire_core::log::{ProducerEpoch, SessionIdentity};
+use oncewire_core::session::Permissions;
 use oncewire_protocol::wire::{GroupName, HubName};
 use url::Url;
 
-use crate::access::{parse_access_keys, require_access_key};
+use crate::access::load_signing;
 use crate::failure::{Failure, print, usage_failure};
 
 /// The last section of `token --help`.
@@ -35,7 +34,7 @@ pub struct TokenArgs {
     hub: String,
 
     /// User id of the client [default: anonymous]
-    #[arg(long, value_name = "USER", env = "ONCEWIRE_USER")]
+    #[arg(long, value_name = "USER", env = "ONCEWIRE_USER", value_parser = NonEmptyStringValueParser::new())]
     user: Option<String>,
 
     /// A role (permission) for the client, such as webpubsub.joinLeaveGroup or webpubsub.sendToGroup.news.
@@ -58,20 +57,19 @@ pub struct TokenArgs {
     minutes: u32,
 
     /// URL at which clients reach the gateway. If you give several URLs, the command uses the first [default:
-    /// from the configuration file, else http://127.0.0.1:7080]
+    /// from ONCEWIRE_PUBLIC_URLS or the configuration file, else http://127.0.0.1:7080]
     #[arg(
         long,
         visible_alias = "public-url",
         value_name = "URL",
-        env = "ONCEWIRE_PUBLIC_URL",
         value_delimiter = ',',
         value_parser = parse_public_url
     )]
     endpoint: Vec<Url>,
 
-    /// Access key of the gateway. Prefer the environment variable, because other users of the machine can see
+    /// Access key of the gateway. Prefer ONCEWIRE_ACCESS_KEY, because other users of the machine can see
     /// the command line
-    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ACCESS_KEY", hide_env_values = true, value_parser = parse_secret)]
+    #[arg(long, value_name = "KEY", value_parser = parse_secret)]
     access_key: Option<Secret>,
 
     /// Configuration file of the gateway. The command reads the access key and the gateway's URL from this file
@@ -84,19 +82,9 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     let overrides = Overrides {
         access_key: args.access_key.clone(),
         public_urls: args.endpoint.clone(),
-        ..Overrides::default()
+        ..Overrides::from_env()
     };
-    let config =
-        Config::load_for_tokens(args.config.as_deref(), overrides).map_err(usage_failure)?;
-    if !config.local_auth {
-        let advice = "local_auth is off, so the gateway would refuse this token: use :generateToken of the REST API";
-        return Err(usage_failure(advice));
-    }
-    let access_key = require_access_key(
-        &config,
-        &format!("the key of oncewire dev is {DEVELOPMENT_KEY}"),
-    )?;
-    let keys = parse_access_keys(access_key, None)?;
+    let (endpoint, keys) = load_signing(args.config.as_deref(), overrides)?;
     HubName::new(&args.hub).map_err(|error| Failure::Usage(format!("--hub: {error}")))?;
     for group in &args.groups {
         GroupName::new(group)
@@ -113,12 +101,13 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
                     "--role: write oncewire.producer.NAME@POSITION, with the text that :fence returns",
                 ));
             }
+            None if role == SessionIdentity::HIDDEN_ROLE => {}
             None if !Permissions::is_role(role) => unknown_roles.push(role),
             _ => {}
         }
     }
     let grant = ClientGrant {
-        endpoint: &endpoint(&config)?,
+        endpoint: &endpoint,
         hub: &args.hub,
         user_id: args.user.as_deref(),
         roles: &args.roles,
@@ -138,15 +127,4 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
         );
     }
     print(url.as_str())
-}
-
-/// Returns the URL at which clients reach a gateway with this configuration.
-fn endpoint(config: &Config) -> Result<Url, Failure> {
-    // Prefer https, as a running gateway does when it prints its endpoint.
-    let endpoint = match (config.https_address(), config.http_address()) {
-        (Some(address), _) => config.endpoint(Scheme::Https, address),
-        (None, Some(address)) => config.endpoint(Scheme::Http, address),
-        (None, None) => config.endpoint(Scheme::Https, config.tls_listen),
-    };
-    Ok(endpoint.parse()?)
 }

@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use oncewire_protocol::driver::socket::Link;
-use oncewire_protocol::session::{AttachId, SharedOutbox};
+use oncewire_core::driver::socket::Link;
+use oncewire_core::session::{AttachId, SharedOutbox};
 use oncewire_protocol::wire::{AckId, ConnectionId, Encoding, UserId};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -388,7 +388,7 @@ fn register_waker(slot: &mut Option<Waker>, context: &Context<'_>) {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use oncewire_protocol::session::{Outbox, OutboxLimits, RequestLimits};
+    use oncewire_core::session::{Outbox, OutboxLimits, RequestLimits};
     use oncewire_protocol::wire::Subprotocol;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flate2::{Compress, Compression, FlushCompress};
-use oncewire_protocol::hub::Attachment;
-use oncewire_protocol::log::{BootId, SessionIdentity};
-use oncewire_protocol::session::Principal;
+use oncewire_core::hub::Attachment;
+use oncewire_core::log::{BootId, SessionIdentity};
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::{COMPRESSED_BIT, ConnectionId, Encoding, HubName, Subprotocol};
 use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
@@ -131,6 +131,7 @@ async fn open_session(
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
             address: None,
+            is_hidden: false,
         },
         roles: Vec::new(),
         groups: Vec::new(),

@@ -1,6 +1,6 @@
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::log::BootId;
-use oncewire_protocol::log::PresenceNotification;
+use oncewire_core::log::BootId;
+use oncewire_core::log::PresenceNotification;
 use oncewire_protocol::wire::{GroupName, UserId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -372,7 +372,7 @@ async fn waiting_for_a_handler_does_not_count_against_the_handshake_limit() {
 async fn waiting_for_a_handler_counts_against_the_socket_limit() {
     let mut server = TestServer::start(Config {
         limits: Limits {
-            sockets_max: Some(1),
+            socket_slots: Some(1),
             ..Limits::default()
         },
         store: Store::Memory,
@@ -530,7 +530,7 @@ async fn the_handler_gets_disconnected_for_an_accepted_client_that_already_left(
 async fn the_call_of_a_client_that_left_goes_on_until_it_has_a_result() {
     let (edge, mut events) = edge(Config {
         limits: Limits {
-            sockets_max: Some(1),
+            socket_slots: Some(1),
             ..Limits::default()
         },
         store: Store::Memory,

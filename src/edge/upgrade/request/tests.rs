@@ -1,6 +1,6 @@
 use axum::http::Request;
 use futures_util::FutureExt;
-use oncewire_protocol::log::IssueTime;
+use oncewire_core::log::IssueTime;
 
 use super::*;
 use crate::auth::{AccessKeys, ClientGrant, TokenError};

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep_until, timeout_at};
 
 use super::*;
@@ -103,6 +103,8 @@ struct Client {
     kind: ConnectKind,
     arrival: Instant,
     call_time: Duration,
+    /// The handler's timeout. A call that takes this long hangs.
+    timeout: Duration,
     is_failing: bool,
     is_impatient: bool,
 }
@@ -115,6 +117,7 @@ impl Client {
             kind: ConnectKind::NewSession,
             arrival: Instant::now() + Duration::from_millis(arrival_ms),
             call_time,
+            timeout: TIMEOUT,
             is_failing: false,
             is_impatient: false,
         }
@@ -126,6 +129,7 @@ impl Client {
             kind: ConnectKind::NewSession,
             arrival,
             call_time: Duration::from_millis(random.random_range(hub.call_ms.clone())),
+            timeout: TIMEOUT,
             is_failing: random.random_bool(hub.failing_share),
             is_impatient: random.random_bool(hub.impatient_share),
         };
@@ -144,12 +148,12 @@ impl Client {
         let leaves_at = match self.kind {
             _ if self.is_impatient => self.arrival + Duration::from_secs(1),
             ConnectKind::Renewal => self.arrival + RENEWAL_PATIENCE,
-            ConnectKind::NewSession => self.arrival + PATIENCE,
+            ConnectKind::NewSession | ConnectKind::AfterTimeout => self.arrival + PATIENCE,
         };
         let mut turn = queue.join(self.account, self.kind);
         timeout_at(leaves_at, turn.wait()).await.ok()?;
-        sleep(self.call_time).await;
-        if self.call_time == TIMEOUT {
+        self.call(&turn, leaves_at).await;
+        if self.call_time == self.timeout {
             turn.finish(TimedOut);
             return None;
         }
@@ -157,7 +161,7 @@ impl Client {
             for seconds in RETRY_DELAY_SECONDS {
                 let retry = turn.retry_after(Duration::from_secs(seconds));
                 turn = timeout_at(leaves_at, retry).await.ok()?;
-                sleep(self.call_time).await;
+                self.call(&turn, leaves_at).await;
             }
         }
         if self.is_failing || Instant::now() > leaves_at {
@@ -166,6 +170,18 @@ impl Client {
         }
         turn.finish(Useful);
         Some(self.arrival.elapsed())
+    }
+
+    /// Waits for the end of one call, which goes on after the client has left.
+    async fn call(&self, turn: &ConnectTurn, leaves_at: Instant) {
+        let ends_at = Instant::now() + self.call_time;
+        let left = CancellationToken::new();
+        turn.watch_client(&left);
+        if leaves_at < ends_at {
+            sleep_until(leaves_at).await;
+            left.cancel();
+        }
+        sleep_until(ends_at).await;
     }
 }
 
@@ -178,6 +194,16 @@ struct Outcome {
 }
 
 impl Outcome {
+    /// Sums up the results of `Client::attempt`.
+    fn of(waits: Vec<Option<Duration>>) -> Self {
+        let admitted = waits.iter().flatten().count();
+        Self {
+            admitted,
+            kept_out: waits.len() - admitted,
+            longest_wait: waits.into_iter().flatten().max().unwrap_or_default(),
+        }
+    }
+
     fn is_quick(&self) -> bool {
         self.kept_out == 0 && self.longest_wait <= QUICK_WAIT_MAX
     }
@@ -204,13 +230,7 @@ async fn run(queue: &Arc<ConnectQueue>, random: &mut StdRng, hubs: &[Hub]) -> Ve
     }
     let mut outcomes = Vec::new();
     for own in attempts {
-        let waits = own.join_all().await;
-        let admitted = waits.iter().flatten().count();
-        outcomes.push(Outcome {
-            admitted,
-            kept_out: waits.len() - admitted,
-            longest_wait: waits.into_iter().flatten().max().unwrap_or_default(),
-        });
+        outcomes.push(Outcome::of(own.join_all().await));
     }
     assert_is_idle(queue);
     outcomes
@@ -352,6 +372,59 @@ async fn the_slow_failures_of_some_users_keep_out_no_others_after_a_burst() {
         }
         assert_eq!(kept_out_after_two_minutes(clients).await, 0, "seed {seed}");
     }
+}
+
+/// Plays a user whose calls hang until `timeout`. It tries again within two seconds after it has failed or given up.
+async fn keep_hanging(queue: Arc<ConnectQueue>, number: usize, first_ms: u64, timeout: Duration) {
+    let mut random = StdRng::seed_from_u64(number as u64);
+    sleep(Duration::from_millis(first_ms)).await;
+    loop {
+        let client = Client {
+            timeout,
+            ..Client::numbered(number, 0, timeout)
+        };
+        let attempt = tokio::spawn(client.attempt(Arc::clone(&queue)));
+        let _ = tokio::time::timeout(PATIENCE, attempt).await;
+        sleep(Duration::from_millis(random.random_range(0..2000))).await;
+    }
+}
+
+/// The healthy clients begin to come with the hanging ones, or only when those have had the handler to themselves.
+#[tokio::test(start_paused = true)]
+async fn healthy_clients_get_in_promptly_while_the_calls_of_150_users_of_their_hub_hang() {
+    const HANGING: usize = 150;
+    const HEALTHY: usize = 103;
+    let mut failures = Vec::new();
+    for timeout in [10, 100].map(Duration::from_secs) {
+        for (hanging_gap_ms, first_ms, gap_ms) in [
+            (0, 100, 300),
+            (0, 100, 1000),
+            (0, 100, 5000),
+            (70, 100, 600),
+            (0, 45_000, 600),
+            (70, 45_000, 600),
+            (70, 150_000, 100),
+        ] {
+            let queue = new_queue();
+            let mut hanging = JoinSet::new();
+            for number in 0..HANGING {
+                let start_ms = hanging_gap_ms * number as u64;
+                hanging.spawn(keep_hanging(Arc::clone(&queue), number, start_ms, timeout));
+            }
+            let mut healthy = JoinSet::new();
+            for number in 0..HEALTHY {
+                let arrival_ms = first_ms + gap_ms * number as u64;
+                let call_time = Duration::from_millis(20);
+                let client = Client::numbered(HANGING + number, arrival_ms, call_time);
+                healthy.spawn(client.attempt(Arc::clone(&queue)));
+            }
+            let outcome = Outcome::of(healthy.join_all().await);
+            if outcome.kept_out > 0 || outcome.longest_wait > 2 * STALL {
+                failures.push((timeout, hanging_gap_ms, first_ms, gap_ms, outcome));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 /// The hub needs 50 calls at once, which is more than the reserve gives it.

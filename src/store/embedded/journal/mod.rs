@@ -13,7 +13,7 @@
 //! length in one step, and keeps its frames. That takes one sync, whereas recycling takes one for each of its segments.
 //!
 //! At a start, at a stop and in an erasure, the journal is emptied: both files are recycled and shrunk, and what is left of
-//! their old frames is overwritten with zeros.
+//! their old frames is overwritten with zeros. One file is emptied at a time, while the other takes the commits.
 //!
 //! If the replay into a segment fails, only that hub can't be opened. The journal's files are not recycled until a
 //! later replay succeeds.

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 use oncewire_protocol::wire::HubName;
 
 use crate::store::checkpoint_format::{get_length_prefixed, put_length_prefixed};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::log::{FailureCertainty, Offset, Record, ReserveClass};
+use oncewire_core::log::{FailureCertainty, Offset, Record, ReserveClass};
 use oncewire_protocol::wire::HubName;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;

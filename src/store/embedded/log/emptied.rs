@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use oncewire_protocol::hub::StoredParts;
-use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointKey, Offset, Time};
+use oncewire_core::hub::StoredParts;
+use oncewire_core::log::{BootId, CheckpointChange, CheckpointKey, Offset, Time};
 
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::errors::damaged;

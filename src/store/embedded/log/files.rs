@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::PAGE_OVERHEAD_BYTES;
-use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, PageId, Time};
+use oncewire_core::hub::PAGE_OVERHEAD_BYTES;
+use oncewire_core::log::{CheckpointKey, LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::emptied::EmptiedHub;

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Buf as _, BufMut as _};
-use oncewire_protocol::log::{LogEpoch, Offset};
+use oncewire_core::log::{LogEpoch, Offset};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;

@@ -17,7 +17,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
 use futures_util::stream::{self, StreamExt};
-use oncewire_protocol::log::{LogEpoch, Offset, PageId, Record, Time};
+use oncewire_core::log::{LogEpoch, Offset, PageId, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};

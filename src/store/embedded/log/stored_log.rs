@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use oncewire_protocol::log::{CheckpointKey, Offset};
+use oncewire_core::log::{CheckpointKey, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::high_water::{EMPTY_SEGMENT, HighWaterMark, history_lost};

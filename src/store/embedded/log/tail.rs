@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::Stream;
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 
 use super::appender::Appender;
 use super::tail_buffer::{TailId, TailPoll};

@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::task::Waker;
 
-use oncewire_protocol::log::{Offset, Record};
+use oncewire_core::log::{Offset, Record};
 
 use crate::store::RecordRun;
 
@@ -176,9 +176,9 @@ impl TailBuffer {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::hub::Hub;
-    use oncewire_protocol::log::WebhookRecord;
-    use oncewire_protocol::log::{Body, BootId, Time};
+    use oncewire_core::hub::Hub;
+    use oncewire_core::log::WebhookRecord;
+    use oncewire_core::log::{Body, BootId, Time};
     use oncewire_protocol::wire::ConnectionId;
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use bytes::Bytes;
-use oncewire_protocol::log::PageId;
+use oncewire_core::log::PageId;
 
 use super::super::disk::{DiskDirectory, DiskFile};
 use super::faulty_disk::{Faults, FaultyDisk};

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use futures_util::future::join_all;
-use oncewire_protocol::log::{CheckpointKey, LogEpoch};
+use oncewire_core::log::{CheckpointKey, LogEpoch};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use oncewire_protocol::log::LogEpoch;
+use oncewire_core::log::LogEpoch;
 
 use super::faulty_disk::{Faults, FaultyDisk, overwrite};
 use super::format::copy_directory;

@@ -25,7 +25,7 @@ fn rebooted(harness: Harness, boot_id: Option<&str>, durability: Durability) -> 
 }
 
 /// Writes records, a checkpoint and a page, then closes the store or simulates a kill. Returns the epoch.
-async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::LogEpoch {
+async fn write(harness: &Harness, is_closed: bool) -> oncewire_core::log::LogEpoch {
     let opened = harness.open().await.unwrap();
     opened.append(0..5, 200).await.unwrap();
     opened
@@ -51,7 +51,7 @@ fn simulate_kill(harness: &Harness, opened: OpenedHub) {
     copy_directory(copy.path(), harness.path());
 }
 
-async fn has_history(harness: &Harness, epoch: oncewire_protocol::log::LogEpoch) -> bool {
+async fn has_history(harness: &Harness, epoch: oncewire_core::log::LogEpoch) -> bool {
     let opened = harness.open().await.unwrap();
     let records = opened.numbers().await.len();
     let checkpoints = opened.log.list().await.unwrap().len();

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Buf as _;
-use oncewire_protocol::log::RECORD_VERSION;
+use oncewire_core::log::RECORD_VERSION;
 
 use super::faulty_disk::overwrite;
 use super::*;

@@ -93,7 +93,7 @@ fn assert_full(error: &StoreError) {
     assert!(matches!(error.cause, StoreErrorCause::Full(_)), "{error}");
     assert_eq!(
         error.certainty,
-        oncewire_protocol::log::FailureCertainty::Definite,
+        oncewire_core::log::FailureCertainty::Definite,
         "{error}"
     );
     assert!(!error.is_fatal());
@@ -340,7 +340,7 @@ async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
                     assert!(!error.is_fatal(), "{error}");
                     assert_eq!(
                         error.certainty,
-                        oncewire_protocol::log::FailureCertainty::Definite,
+                        oncewire_core::log::FailureCertainty::Definite,
                         "{error}"
                     );
                     refused += 1;
@@ -381,7 +381,7 @@ async fn after_a_failed_sync_all_writes_are_refused() {
     assert!(error.is_fatal(), "{error}");
     assert_eq!(
         error.certainty,
-        oncewire_protocol::log::FailureCertainty::Indefinite
+        oncewire_core::log::FailureCertainty::Indefinite
     );
     assert!(error.to_string().contains("the disk is broken"), "{error}");
     disk.set_faults(Faults::default());

@@ -1,7 +1,7 @@
 //! Operations that are interrupted at each of their steps. These failures are too rare for the random cases of
 //! `crashes.rs` to find reliably.
 
-use oncewire_protocol::log::{CheckpointKey, DefinitionsCheckpoint, IssueTime};
+use oncewire_core::log::{CheckpointKey, DefinitionsCheckpoint, IssueTime};
 
 use super::super::journal::StoredJournal;
 use super::cloud_disk::{BareJournal, BareSegment};

@@ -50,7 +50,7 @@ async fn manual_writer_process() {
     };
     let mut end = opened.log.bounds().await.unwrap().end.0;
     report("open", end);
-    for round in 1.. {
+    for round in 1..u64::MAX {
         report("RECORD", end + 7);
         let appends = [
             opened.append(end..end + 3, 200),

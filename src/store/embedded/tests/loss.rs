@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use oncewire_protocol::log::LogEpoch;
+use oncewire_core::log::LogEpoch;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::format::copy_directory;
 use super::*;

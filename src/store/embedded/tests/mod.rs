@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::stream::StreamExt as _;
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Body, BootId, FailureCertainty, MessageRecord, Offset, Proposer, Published, Record, Time,
 };
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
@@ -218,6 +218,7 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
             },
             metadata: Metadata::default(),
             client: None,
+            is_latest: false,
         })),
         producer: None,
         token: None,

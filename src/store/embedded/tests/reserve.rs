@@ -1,7 +1,7 @@
 //! The order in which writes are refused as a volume fills.
 
-use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{CheckpointKey, MessageRef};
+use oncewire_core::hub::Hub;
+use oncewire_core::log::{CheckpointKey, MessageRef};
 
 use super::super::space::{BALLAST_FILE, Priority};
 use super::faulty_disk::{Faults, FaultyDisk};

@@ -1,7 +1,7 @@
 //! The difference between a torn last commit, which is cut off, and damage, which is reported.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::faulty_disk::{FaultyDisk, overwrite};
 use super::*;

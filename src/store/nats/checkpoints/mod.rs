@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use oncewire_protocol::log::{CheckpointKey, Offset};
+use oncewire_core::log::{CheckpointKey, Offset};
 use tokio::sync::Mutex;
 
 use super::client::connection::REQUEST_TIMEOUT;
 use super::client::space::Priority;
-use super::client::stream::{READ_BYTES, Stream};
+use super::client::stream::Stream;
 use super::errors::damaged;
 use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
@@ -327,24 +327,29 @@ impl CheckpointSets {
     async fn read(&self, term: Offset) -> Result<Option<CheckpointSet>> {
         let connection = &self.stream.connection;
         let subject = &self.subject_of(term);
-        let Some(last_message) = connection
-            .with_retries(|| self.stream.last_message(subject))
-            .await?
-        else {
+        let read_last = || async {
+            let _share = connection.reads.reserve_share(0).await;
+            self.stream.last_message(subject).await
+        };
+        let Some(last_message) = connection.with_retries(read_last).await? else {
             return Ok(None);
         };
         let mut set = CheckpointSet::default();
         let mut next_sequence = 1;
+        // The size of the piece that was read last, as a guess at that of the next.
+        let mut piece_bytes = last_message.bytes.len();
         while next_sequence <= last_message.sequence {
             let read = || async move {
+                let share = connection.reads.reserve_share(piece_bytes).await;
                 let mut messages = self
                     .stream
-                    .read_direct(subject, next_sequence, READ_BYTES)
+                    .read_direct(subject, next_sequence, share.bytes)
                     .await?;
                 if messages.is_empty() {
                     // The replica that served the read may lag, so ask the stream's leader.
                     messages.extend(self.stream.next_message(subject, next_sequence).await?);
                 }
+                share.complete();
                 Ok(messages)
             };
             let mut messages = connection.with_retries(read).await?;
@@ -354,6 +359,7 @@ impl CheckpointSets {
             }
             for message in messages {
                 next_sequence = message.sequence + 1;
+                piece_bytes = message.bytes.len();
                 set.add_piece(message.bytes)
                     .ok_or_else(|| self.damaged_error())?;
             }

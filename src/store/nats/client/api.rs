@@ -15,7 +15,6 @@ use async_nats::jetstream::stream::{
 };
 use async_nats::jetstream::{self, ErrorCode};
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
 
 use super::router::Requester;
 use crate::store::error::{definite, in_doubt};
@@ -158,9 +157,9 @@ pub async fn query<T: DeserializeOwned>(
     subject: String,
     time_limit: Duration,
 ) -> Option<T> {
-    let message = timeout(time_limit, requester.ask(subject.clone()))
-        .await
-        .ok()??;
+    let message = requester
+        .timeout(time_limit, requester.ask(subject.clone()))
+        .await??;
     if message.status == Some(StatusCode::NO_RESPONDERS) {
         return None;
     }

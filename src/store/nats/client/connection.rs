@@ -25,11 +25,14 @@ use tokio::time::{sleep, timeout};
 use super::api::{ApiError, NO_RESPONDERS_ADVICE};
 use super::login::Login;
 use super::monitor::Monitor;
+use super::read_budget::ReadBudget;
 use super::router::{ROUTER_MESSAGES_MAX, Requester, Route, Router};
 use super::space::SpaceTracker;
 use super::standby::{self, Standby};
 use crate::store::error::{Result, definite, in_doubt};
-use crate::store::nats::errors::{misconfigured, transient};
+use crate::store::nats::errors::{
+    CONNECTIONS_ADVICE, is_connection_limit, misconfigured, transient,
+};
 use crate::store::nats::settings::{NatsSettings, Timeouts, server_name};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::KeyedLogThrottle;
@@ -37,7 +40,7 @@ use crate::telemetry::KeyedLogThrottle;
 /// The largest number of NATS subscriptions on one connection. The main connection has two for responses, two
 /// for probes, and one for the new messages of all logs.
 pub const SUBSCRIPTIONS_MAX: usize = 5;
-/// The timeout of a request.
+/// The timeout of a request. Its wait behind other messages does not count (`timeouts.rs`).
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a failed operation is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(40);
@@ -76,7 +79,8 @@ impl NextServer {
                         .check_tls_files()
                         .err()
                         .map(tracing::field::display);
-                    tracing::warn!(%server, %error, tls_problem, "{RECONNECT_FAILURE}");
+                    let advice = is_connection_limit(error).then_some(CONNECTIONS_ADVICE);
+                    tracing::warn!(%server, %error, tls_problem, advice, "{RECONNECT_FAILURE}");
                 }
             }
             let next = next.0.lock().take().or_else(|| default.clone());
@@ -96,6 +100,8 @@ pub struct Connection {
     pub client: Client,
     /// Sends requests over `client` that may get several responses or none.
     pub requester: Requester,
+    /// Each read that may be large reserves a part of this first.
+    pub reads: ReadBudget,
     /// The new messages of all logs. `None` for a command-line tool, which does not read every hub.
     live_messages: Option<Router>,
     /// The JetStream API over `client`. Pass its requests to [`Connection::call`].
@@ -161,6 +167,7 @@ impl Connection {
         ));
         space.measure().await;
         Ok(Self {
+            reads: ReadBudget::new(client.statistics()),
             client,
             requester,
             live_messages,
@@ -248,20 +255,17 @@ impl Connection {
         self.check_connected()?;
         let bytes = request.payload.as_ref().map_or(0, Bytes::len);
         // The NATS client's own timeout does not cover waiting for space in its send queue.
-        match timeout(
-            time_limit,
-            self.client
-                .send_request(subject.to_owned(), request.timeout(None)),
-        )
-        .await
-        {
-            Ok(Ok(response)) => Ok(Some(response)),
-            Ok(Err(error)) => match error.kind() {
+        let response = self
+            .client
+            .send_request(subject.to_owned(), request.timeout(None));
+        match self.requester.timeout(time_limit, response).await {
+            Some(Ok(response)) => Ok(Some(response)),
+            Some(Err(error)) => match error.kind() {
                 RequestErrorKind::NoResponders => Ok(None),
                 RequestErrorKind::MaxPayloadExceeded => Err(self.too_large(bytes)),
                 _ => Err(in_doubt(transient(error))),
             },
-            Err(_) => Err(in_doubt(transient(format!("no response to {subject}")))),
+            None => Err(in_doubt(transient(format!("no response to {subject}")))),
         }
     }
 
@@ -277,13 +281,13 @@ impl Connection {
         let attempt = async {
             self.check_connected()?;
             // The NATS client's own timeout does not cover waiting for space in its send queue.
-            match timeout(REQUEST_TIMEOUT, request).await {
-                Ok(Ok(response)) => Ok(Some(response)),
-                Ok(Err(error)) if error.code == Some(tolerated_code) => Ok(None),
+            match self.requester.timeout(REQUEST_TIMEOUT, request).await {
+                Some(Ok(response)) => Ok(Some(response)),
+                Some(Err(error)) if error.code == Some(tolerated_code) => Ok(None),
                 // Report the failure as definite, even if the call may have taken effect. The difference
                 // matters only where a retry could do something twice, and all API calls are safe to repeat.
-                Ok(Err(error)) => Err(definite(StoreError::from(error).cause)),
-                Err(_) => Err(transient(format!(
+                Some(Err(error)) => Err(definite(StoreError::from(error).cause)),
+                None => Err(transient(format!(
                     "no response from {}",
                     stream.unwrap_or("JetStream")
                 ))),
@@ -420,14 +424,22 @@ async fn dial(
                 events.report(&event);
                 std::future::ready(())
             });
-        match options
-            .connect(&settings.urls)
-            .await
-            .map_err(|error| login.explain(&error))
-        {
-            Err(error) if error.is_transient() && login.is_tls_first => login.is_tls_first = false,
-            outcome => return outcome.map(|client| (client, login)),
+        let error = match options.connect(&settings.urls).await {
+            Ok(client) => return Ok((client, login)),
+            Err(error) => error,
+        };
+        if is_connection_limit(&error.to_string()) {
+            // This is transient, because a gateway that is stopping may be about to free its connections.
+            let servers = settings.server_names();
+            return Err(transient(format!(
+                "tried {servers}: {error}: {CONNECTIONS_ADVICE}"
+            )));
         }
+        let error = login.explain(&error);
+        if !error.is_transient() || !login.is_tls_first {
+            return Err(error);
+        }
+        login.is_tls_first = false;
     }
 }
 

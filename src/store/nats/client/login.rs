@@ -10,13 +10,16 @@ use std::time::{Duration, Instant};
 use async_nats::{Auth, ConnectError, ConnectErrorKind, ConnectOptions};
 use nkeys::KeyPair;
 use parking_lot::Mutex;
+use tokio_rustls::rustls::ClientConfig;
 
+use super::tls;
 use crate::config::Secret;
 use crate::store::StoreError;
 use crate::store::error::Result;
 use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::nats::settings::NatsSettings;
 use crate::telemetry::LogThrottle;
+use crate::text;
 
 /// The interval between pings. The NATS client disconnects from a server that is silent for three intervals.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,6 +36,8 @@ pub struct Login {
     credentials: Arc<Mutex<Credentials>>,
     /// Limits how often the warning about unreadable credentials is logged.
     unreadable_throttle: LogThrottle,
+    /// `None` if `async_nats` must read the TLS files itself.
+    tls: Option<ClientConfig>,
     /// True if the TLS handshake precedes the server's first message, `INFO` (`handshake_first` in NATS).
     pub is_tls_first: bool,
 }
@@ -47,7 +52,13 @@ impl Login {
     /// Fails if the credentials or the TLS files can't be read.
     pub fn new(settings: &NatsSettings) -> Result<Self> {
         settings.check_tls_files()?;
+        let tls = tls::config(settings.tls_ca.clone(), settings.tls_cert_and_key.clone())?;
+        // With our TLS settings, `async_nats` also loads the system's authorities, which it does not use, and fails if
+        // one of their files is unreadable. That must not stop a gateway that has `nats_tls_ca`.
+        let can_use_own_tls =
+            settings.tls_ca.is_none() || rustls_native_certs::load_native_certs().errors.is_empty();
         Ok(Self {
+            tls: can_use_own_tls.then_some(tls),
             credentials: Arc::new(Mutex::new(Credentials::read(settings)?)),
             settings: settings.clone(),
             unreadable_throttle: LogThrottle::new(UNREADABLE, ""),
@@ -67,20 +78,23 @@ impl Login {
                 .connection_timeout(CONNECT_TIMEOUT)
                 .require_tls(self.settings.requires_tls())
                 .max_reconnects(None);
-        // `async_nats` reads these files again at each TLS handshake.
-        if let Some(path) = self.settings.tls_ca.clone() {
-            options = options.add_root_certificates(path);
-        }
-        if let Some((certificate, key)) = self.settings.tls_cert_and_key.clone() {
-            options = options.add_client_certificate(certificate, key);
+        if let Some(config) = self.tls.clone() {
+            options = options.tls_client_config(config);
+        } else {
+            if let Some(path) = self.settings.tls_ca.clone() {
+                options = options.add_root_certificates(path);
+            }
+            if let Some((certificate, key)) = self.settings.tls_cert_and_key.clone() {
+                options = options.add_client_certificate(certificate, key);
+            }
         }
         if let Some(url) = self.settings.only_server() {
             // A server that is dialed by its address must still have a certificate for the URL's host.
             options = options.tls_server_name(url.host());
-            if !self.settings.requires_tls() {
-                // Otherwise, the name alone would make TLS mandatory.
-                options = options.tls_optional();
-            }
+        }
+        if !self.settings.requires_tls() {
+            // Otherwise, the options above would make TLS mandatory.
+            options = options.tls_optional();
         }
         if self.is_tls_first {
             options.tls_first()
@@ -173,8 +187,7 @@ impl Credentials {
     /// Reads a NATS credentials file. It holds the user's JWT and then the user's seed (private key), each
     /// on the line after a `-----BEGIN` line. The seed has a checksum, so a truncated file is detected.
     fn read_file(path: &Path) -> io::Result<Self> {
-        let text = std::fs::read_to_string(path)?;
-        let text = text.trim_start_matches('\u{feff}');
+        let text = text::read(path)?;
         let lines = Vec::from_iter(text.lines().map(str::trim));
         let is_start = |line: &str| line.starts_with("---") && line.contains("BEGIN");
         let mut values = lines

@@ -102,6 +102,11 @@ impl Route {
         self.messages.recv().await
     }
 
+    /// Returns true if no message waits to be read.
+    pub fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
     /// Discards all messages that the NATS client has received for this route so far.
     pub async fn clear(&mut self) {
         let (done, flushed) = oneshot::channel();
@@ -154,7 +159,7 @@ impl Requester {
         if self.client.connection_state() != State::Connected {
             return Err(transient("no server is connected"));
         }
-        let reply = format!("{}.{:x}", self.inbox, rand::random::<u128>());
+        let reply = self.new_subject();
         let responses = self.responses.route(reply.clone());
         self.client
             .publish_with_reply(subject, reply, body)
@@ -167,5 +172,22 @@ impl Requester {
     /// `NO_RESPONDERS`. Returns `None` while disconnected. Has no timeout.
     pub async fn ask(&self, subject: String) -> Option<Message> {
         self.send(subject, Bytes::new()).await.ok()?.next().await
+    }
+
+    /// Sends a message to this connection itself, and waits for it. All that was queued in either direction has then
+    /// arrived. Returns at once while disconnected. Has no timeout.
+    pub async fn echo(&self) {
+        if self.client.connection_state() != State::Connected {
+            return;
+        }
+        let subject = self.new_subject();
+        let mut echoes = self.responses.route(subject.clone());
+        if self.client.publish(subject, Bytes::new()).await.is_ok() {
+            echoes.next().await;
+        }
+    }
+
+    fn new_subject(&self) -> String {
+        format!("{}.{:x}", self.inbox, rand::random::<u128>())
     }
 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use async_nats::connection::State as ConnectionState;
 use async_nats::jetstream::account::{Account, Limits};
 use futures_util::future::{join_all, join4};
-use oncewire_protocol::hub::{FreeSpace, SpaceReport, SpaceUse, StoragePressure, StoreSpace};
+use oncewire_core::hub::{FreeSpace, SpaceReport, SpaceUse, StoragePressure, StoreSpace};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;

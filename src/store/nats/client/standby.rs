@@ -4,7 +4,7 @@
 //! client checks all certificates against one name, so it could not dial the addresses of several names.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_nats::ServerAddr;
 use async_nats::connection::State;
@@ -15,7 +15,9 @@ use tokio::time::{sleep, timeout};
 
 use super::login::Login;
 use super::router::Requester;
+use crate::store::nats::errors::{CONNECTIONS_ADVICE, is_connection_limit};
 use crate::store::nats::settings::NatsSettings;
+use crate::telemetry::LogThrottle;
 
 /// The pause before the host is looked up again, and the servers without a standby are dialed again.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
@@ -23,6 +25,8 @@ const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of a host's addresses that get a standby.
 const ADDRESSES_MAX: usize = 16;
+const REFUSED: &str =
+    "NATS refuses a standby connection, which is needed to leave a server that is cut off";
 
 /// The addresses that tests give to a URL in place of DNS.
 #[cfg(test)]
@@ -50,6 +54,7 @@ pub fn spawn(settings: &NatsSettings, login: &Login) -> Option<watch::Receiver<V
 
 async fn maintain(settings: NatsSettings, login: Login, standbys: watch::Sender<Vec<Standby>>) {
     let mut addresses = settings.servers();
+    let throttle = LogThrottle::new(REFUSED, "");
     while !standbys.is_closed() {
         // While DNS fails, the previous addresses stay in use.
         if let Some(url) = settings.only_server()
@@ -72,7 +77,7 @@ async fn maintain(settings: NatsSettings, login: Login, standbys: watch::Sender<
         for address in &addresses {
             let is_there = |standby: &Standby| standby.address == *address;
             if !standbys.borrow().iter().any(is_there) {
-                dials.push(dial(&login, address.clone()));
+                dials.push(dial(&login, address.clone(), &throttle));
             }
         }
         while let Some(outcome) = dials.next().await {
@@ -98,11 +103,18 @@ async fn look_up(url: &ServerAddr) -> Option<Vec<SocketAddr>> {
     Some(addresses)
 }
 
-async fn dial(login: &Login, address: ServerAddr) -> Option<Standby> {
+async fn dial(login: &Login, address: ServerAddr, throttle: &LogThrottle) -> Option<Standby> {
     // A client that is reconnecting does not notice that it was dropped. Without a limit, it would dial an
     // address that has left DNS for ever.
     let options = login.options().name("oncewire standby").max_reconnects(1);
-    let client = options.connect(address.clone()).await.ok()?;
+    let outcome = options.connect(address.clone()).await;
+    if let Err(error) = &outcome
+        && is_connection_limit(&error.to_string())
+        && throttle.should_log(Instant::now())
+    {
+        tracing::warn!("{REFUSED}: {CONNECTIONS_ADVICE}");
+    }
+    let client = outcome.ok()?;
     let requester = Requester::start(client).await.ok()?;
     Some(Standby { address, requester })
 }

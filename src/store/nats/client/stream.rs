@@ -1,7 +1,8 @@
 //! Operations on one JetStream stream, through the JetStream API. Message contents are opaque here.
 //!
 //! Any replica may answer a direct read (JetStream's direct get), even one that lags. Other requests go to
-//! the stream's leader, unless noted.
+//! the stream's leader, unless noted. Before a read that may be large, the caller reserves a part of the
+//! connection's budget (`read_budget.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,14 +14,14 @@ use async_nats::{Message, StatusCode, header};
 
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt, select_all};
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 use oncewire_protocol::wire::HubName;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::api::ApiError;
 use super::connection::{Connection, REQUEST_TIMEOUT};
@@ -28,10 +29,9 @@ use super::router::{ROUTE_MESSAGES_MAX, Route};
 use crate::store::error::Result;
 use crate::store::nats::errors::transient;
 
-/// The size limit of a direct read, in bytes. The message that reaches the limit is the last one returned.
-pub const READ_BYTES: usize = 2 << 20;
-/// The times at which a direct read is sent, measured from its start. No further request is sent once a
-/// response has arrived. Resending helps because NATS picks a replica at random for each request, and may
+/// The times at which a direct read is sent, measured from its start, without the wait behind other
+/// messages. No further request is sent once a response has arrived.
+/// Resending helps because NATS picks a replica at random for each request, and may
 /// pick a frozen one. Resends are few, because each may transfer the same bytes again.
 const READ_ATTEMPT_DELAYS: [Duration; 3] = [
     Duration::ZERO,
@@ -137,6 +137,11 @@ impl StreamInfo {
         let time = OffsetDateTime::parse(&self.ts, &Rfc3339).ok()?;
         let ms = time.unix_timestamp_nanos() / 1_000_000;
         u64::try_from(ms).ok().map(Time)
+    }
+
+    /// Returns the average size of the stream's messages, in bytes.
+    pub fn message_bytes(&self) -> usize {
+        (self.state.bytes / self.state.messages.max(1)) as usize
     }
 
     /// Returns the stream's `max_bytes`, or `u64::MAX` if it has none.
@@ -402,9 +407,9 @@ impl Stream {
         let body =
             json!({ "seq": from, "next_by_subj": subject, "batch": batch, "max_bytes": bytes_max });
         let attempts = READ_ATTEMPT_DELAYS.map(|delay| Box::pin(self.query_replica(delay, &body)));
-        let Ok(first_response) =
-            timeout(REQUEST_TIMEOUT, async { select_all(attempts).await.0 }).await
-        else {
+        let requester = &self.connection.requester;
+        let first_response = async { select_all(attempts).await.0 };
+        let Some(first_response) = requester.timeout(REQUEST_TIMEOUT, first_response).await else {
             return Ok(Vec::new());
         };
         let (mut next, mut responses) = first_response?;
@@ -415,7 +420,8 @@ impl Stream {
                 .is_none_or(|status| status == StatusCode::OK)
         {
             messages.extend(StoredMessage::from_message(response));
-            next = timeout(REQUEST_TIMEOUT, responses.next())
+            next = requester
+                .timeout(REQUEST_TIMEOUT, responses.next())
                 .await
                 .unwrap_or_default();
         }
@@ -429,11 +435,11 @@ impl Stream {
         delay: Duration,
         body: &Value,
     ) -> Result<(Option<Message>, Route)> {
+        let requester = &self.connection.requester;
         if !delay.is_zero() {
-            sleep(delay).await;
+            requester.overdue(delay).await;
         }
         let subject = format!("$JS.API.DIRECT.GET.{}", self.name);
-        let requester = &self.connection.requester;
         let mut responses = requester.send(subject, body.to_string().into()).await?;
         Ok((responses.next().await, responses))
     }

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::{HeaderMap, header};
 use bytes::Bytes;
-use oncewire_protocol::log::{Body, FailureCertainty, MessageRecord, Record, ReserveClass};
+use oncewire_core::log::{Body, FailureCertainty, MessageRecord, Record, ReserveClass};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};

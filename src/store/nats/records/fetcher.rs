@@ -16,18 +16,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use oncewire_protocol::log::{Offset, Record};
+use oncewire_core::log::{Offset, Record};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::record_batch::{BatchHeader, RecordBatch, offset_of};
 use super::source::LogSource;
 use crate::store::error::{Result, definite};
 use crate::store::nats::client::connection::{Connection, RETRY_PAUSE};
+use crate::store::nats::client::read_budget::{READ_BYTES, SMALL_READ_BYTES_MAX};
 use crate::store::nats::client::router::Route;
 use crate::store::nats::client::space::Priority;
-use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, StreamInfo};
+use crate::store::nats::client::stream::{StoredMessage, StreamInfo};
 use crate::store::nats::errors::{history_lost, transient};
 use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
@@ -37,8 +38,12 @@ pub const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// doubles up to [`POLL_INTERVAL_MAX`].
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(4);
+/// The bytes that a poll asks for besides the last accepted message.
+const POLL_BYTES: usize = 4 << 10;
 /// The interval between requests for the stream's state from the leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a busy link excuses a log's lack of progress. Other logs could keep the link busy for ever.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Follows the end of one log, and buffers its newest record batches.
 pub struct Fetcher {
@@ -69,6 +74,10 @@ pub struct State {
     /// The size limit that NATS enforces on the stream, from the leader's last report. Negative if there is
     /// none.
     pub max_bytes: i64,
+    /// The average size of the stream's messages in the leader's last report, in bytes.
+    message_bytes: usize,
+    /// True for the heartbeat log, the only one whose messages expire.
+    is_heartbeat_log: bool,
     /// The stream's last sequence when the leader last reported its size. Only later messages are added to
     /// `stream_bytes`.
     counted_sequence: u64,
@@ -113,6 +122,7 @@ impl State {
             self.stream_bytes = info.state.bytes;
             self.counted_sequence = info.state.last_seq;
         }
+        self.message_bytes = info.message_bytes();
         self.clock_skew_ms = info.clock_skew_ms;
         self.max_bytes = info.config.max_bytes;
     }
@@ -143,11 +153,17 @@ impl Fetcher {
     pub async fn at_end(source: LogSource, info: &StreamInfo) -> Result<Self> {
         let mut state = State {
             last_sequence: info.state.last_seq,
+            is_heartbeat_log: !info.config.max_age.is_zero(),
             ..State::default()
         };
         state.verified_connect_count = Some(source.stream.connection.connect_count());
         state.update_from_info(info);
-        if let Some(message) = source.stream.last_message(&source.subject).await? {
+        let last_message = {
+            let reads = &source.stream.connection.reads;
+            let _reservation = reads.reserve(state.message_bytes).await;
+            source.stream.last_message(&source.subject).await?
+        };
+        if let Some(message) = last_message {
             let batch = RecordBatch::decode(&source.stream.name, &message)?;
             state.last_sequence = batch.sequence;
             state.end = batch.end();
@@ -170,6 +186,48 @@ impl Fetcher {
 
     pub fn connection(&self) -> &Connection {
         &self.source.stream.connection
+    }
+
+    /// Like [`LogSource::read`], within the connection's budget of reads. The caller must keep polling the future.
+    pub async fn read(&self, from: u64, last: u64) -> Result<Vec<StoredMessage>> {
+        let (is_heartbeat_log, message_bytes) = {
+            let state = self.state.lock();
+            (state.is_heartbeat_log, state.message_bytes)
+        };
+        // Heartbeats are small, and must not wait for the reads of all hubs.
+        if is_heartbeat_log {
+            return self.source.read(from, last, READ_BYTES).await;
+        }
+        let share = self.connection().reads.reserve_share(message_bytes).await;
+        let messages = self.source.read(from, last, share.bytes).await?;
+        share.complete();
+        Ok(messages)
+    }
+
+    /// Waits until the fetcher has accepted the message `sequence`, and returns the end of the log then. Fails if the
+    /// fetcher stops, or makes no progress for `timeouts.operation` while the link is not busy, or for `BUSY_WAIT_MAX`.
+    pub async fn wait_for_end(&self, sequence: u64) -> Result<Offset> {
+        let connection = self.connection();
+        let mut stalled_for = Duration::ZERO;
+        loop {
+            let reached = self.state.lock().last_sequence;
+            let end = self.wait_for(|state| (state.last_sequence >= sequence).then_some(state.end));
+            if let Ok(end) = timeout(connection.timeouts.operation, end).await {
+                return end;
+            }
+            if self.state.lock().last_sequence != reached {
+                stalled_for = Duration::ZERO;
+                continue;
+            }
+            stalled_for += connection.timeouts.operation;
+            if !connection.reads.is_busy() || stalled_for > BUSY_WAIT_MAX {
+                let name = &self.source.stream.name;
+                let error = transient(format!(
+                    "the end of stream {name} can't be read: are most of the servers up?"
+                ));
+                return Err(connection.space.explain_error(error));
+            }
+        }
     }
 
     /// Follows the stream until the log is closed or fails. `subscription` receives the republished messages.
@@ -289,6 +347,7 @@ impl Fetcher {
     async fn monitor(&self) -> Result<Infallible> {
         let stream = &self.source.stream;
         let mut stuck_for = Duration::ZERO;
+        let mut excused_for = Duration::ZERO;
         loop {
             let missing_before = self.next_missing();
             sleep(LEADER_CHECK_INTERVAL).await;
@@ -298,6 +357,9 @@ impl Fetcher {
             // to a gateway that can read the log.
             if missing_before.is_none() || missing_before != self.next_missing() {
                 stuck_for = Duration::ZERO;
+                excused_for = Duration::ZERO;
+            } else if stream.connection.reads.is_busy() && excused_for < BUSY_WAIT_MAX {
+                excused_for += LEADER_CHECK_INTERVAL;
             } else if response.is_ok() {
                 stuck_for += LEADER_CHECK_INTERVAL;
             }
@@ -354,8 +416,10 @@ impl Fetcher {
                 }
                 () = self.lag_signal.notified(), if wait == poll_interval => continue,
                 Ok(()) = state_changes.changed() => poll_interval = POLL_INTERVAL_MIN,
-                () = sleep(wait) => poll_interval = POLL_INTERVAL_MAX.min(poll_interval * 2),
+                () = connection.requester.overdue(wait) => poll_interval = POLL_INTERVAL_MAX.min(poll_interval * 2),
             }
+            // Catching up may take long, so publish a reconnect first.
+            self.drop_batches_and_update_health();
             match self.catch_up(&mut subscription).await {
                 Err(error) if !error.is_transient() => return Err(error),
                 _ => {}
@@ -363,36 +427,62 @@ impl Fetcher {
         }
     }
 
-    /// Reads from the stream at least once, and continues up to the highest sequence known to be stored.
+    /// Reads from the stream at least once, and continues up to the highest sequence known to be stored, unless
+    /// republished copies can bring the rest.
     async fn catch_up(&self, subscription: &mut Route) -> Result<()> {
+        let was_verified = self.is_verified();
         self.verify(subscription).await?;
-        let (last_sequence, last_bytes, known_sequence) = {
-            let state = self.state.lock();
-            (
-                state.last_sequence,
-                state.last_message.map_or(0, |(_, bytes)| bytes),
-                state.known_sequence,
-            )
-        };
-        // Start the read at the last accepted message, so that `accept` notices if a rollback has replaced
-        // it.
-        let LogSource {
-            stream, subject, ..
-        } = &self.source;
-        for message in stream
-            .read_direct(subject, last_sequence.max(1), last_bytes + READ_BYTES)
-            .await?
-        {
-            self.accept(&message)?;
+        if !was_verified {
+            // Learn how much was missed. If this fails, `monitor` asks again.
+            let _ = self.query_leader().await;
         }
+        let is_behind = self.next_missing().is_some();
+        let has_found_more = self.poll(is_behind).await?;
+        if !is_behind && !subscription.is_empty() {
+            // Each further request would keep these copies waiting for a round trip, and heartbeats with them.
+            return Ok(());
+        }
+        if !is_behind && has_found_more {
+            // The copy of that message was lost, and so may be those of later ones.
+            let _ = self.query_leader().await;
+        }
+        let known_sequence = self.state.lock().known_sequence;
         self.verify(subscription).await?;
         while let Some(next) = self.next_missing().filter(|next| *next <= known_sequence) {
             self.verify(subscription).await?;
-            for message in self.source.read(next, u64::MAX).await? {
+            for message in self.read(next, known_sequence).await? {
                 self.accept(&message)?;
             }
         }
         Ok(())
+    }
+
+    /// Reads the last accepted message, so that `accept` notices if a rollback has replaced it. Unless the fetcher
+    /// `is_behind` the messages that are known to be stored, also looks for a new one. Returns true if it has found one.
+    async fn poll(&self, is_behind: bool) -> Result<bool> {
+        let LogSource {
+            stream, subject, ..
+        } = &self.source;
+        let reads = &stream.connection.reads;
+        let (last_sequence, last_message) = {
+            let state = self.state.lock();
+            (state.last_sequence, state.last_message)
+        };
+        let from = last_sequence.max(1);
+        let count_max = if is_behind { 1 } else { 2 };
+        let bytes = last_message.map_or(0, |(_, bytes)| bytes) + POLL_BYTES;
+        if !is_behind && bytes > SMALL_READ_BYTES_MAX && reads.is_busy() {
+            // Leave the link to reads that bring something new. `monitor` still notices new messages.
+            return Ok(false);
+        }
+        let _reservation = reads.reserve(bytes).await;
+        for message in stream
+            .read_direct_up_to(subject, from, count_max, bytes)
+            .await?
+        {
+            self.accept(&message)?;
+        }
+        Ok(self.state.lock().last_sequence > last_sequence)
     }
 
     /// Verifies the stream, unless it is verified already: checks that the leader has the same message as the
@@ -409,7 +499,8 @@ impl Fetcher {
         };
         // The queued messages may predate a rollback.
         subscription.clear().await;
-        if let Some((header, _)) = last_message {
+        if let Some((header, bytes)) = last_message {
+            let _reservation = stream.connection.reads.reserve(bytes).await;
             let too_short_error = || {
                 transient(format!(
                     "stream {} does not reach message {last_sequence}",

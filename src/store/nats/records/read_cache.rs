@@ -5,7 +5,8 @@
 
 use std::collections::VecDeque;
 
-use crate::store::nats::client::stream::{READ_BYTES, StoredMessage};
+use crate::store::nats::client::read_budget::READ_BYTES;
+use crate::store::nats::client::stream::StoredMessage;
 
 /// The most that the cache keeps besides the newest read, in bytes.
 const OLDER_BYTES_MAX: usize = 2 * READ_BYTES;

@@ -6,7 +6,7 @@
 //! 1..17     id of the sending batcher: random, new each time a gateway opens the log
 //! 17..25    the batch's number within that batcher: 1, 2, 3 ...
 //! 25..33    stream sequence of the batcher's previous batch; 0 for the first
-//! then      for each record: its length as u32, and the record as `oncewire_protocol::log` encodes it
+//! then      for each record: its length as u32, and the record as `oncewire_core::log` encodes it
 //! ```
 //! Record `i` of the message with the sequence `s` has the offset `s * 4096 + i`.
 
@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use oncewire_protocol::log::{Offset, RECORD_VERSION, Record, RecordError};
+use oncewire_core::log::{Offset, RECORD_VERSION, Record, RecordError};
 
 use crate::store::RecordRun;
 use crate::store::error::{Result, unknown_version};

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::log::LogEpoch;
+use oncewire_core::log::LogEpoch;
 
 use super::record_batch::offset_of;
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
 use crate::store::nats::client::connection::Connection;
-use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, Stream, StreamInfo};
+use crate::store::nats::client::stream::{StoredMessage, Stream, StreamInfo};
 use crate::store::nats::errors::{history_lost, transient};
 use crate::store::nats::layout::{StreamKind, epoch_of};
 
@@ -43,13 +43,13 @@ impl LogSource {
 
     /// Reads one or more consecutive messages starting at `from`, a sequence that must be known to have been
     /// stored. Fails with `Trimmed` if that message has been trimmed, and with a transient error if it is
-    /// missing for another reason. It does not go on after the sequence `last`.
-    pub async fn read(&self, from: u64, last: u64) -> Result<Vec<StoredMessage>> {
+    /// missing for another reason. It does not go on after the sequence `last`, or once it has `bytes_max`.
+    pub async fn read(&self, from: u64, last: u64, bytes_max: usize) -> Result<Vec<StoredMessage>> {
         let count_max = last.saturating_sub(from).saturating_add(1);
         let direct_messages = contiguous_prefix(
             from,
             self.stream
-                .read_direct_up_to(&self.subject, from, count_max, READ_BYTES)
+                .read_direct_up_to(&self.subject, from, count_max, bytes_max)
                 .await?,
         );
         if !direct_messages.is_empty() {

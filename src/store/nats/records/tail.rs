@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::stream::{StreamExt, try_unfold};
-use oncewire_protocol::log::Offset;
+use oncewire_core::log::Offset;
 use parking_lot::Mutex;
 use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::fetcher::Fetcher;
 use super::read_cache::ReadCache;
@@ -19,6 +20,7 @@ use super::record_batch::{ContinuityChecker, RecordBatch, offset_of, sequence_of
 use crate::store::error::Result;
 use crate::store::nats::client::connection::RETRY_PAUSE;
 use crate::store::nats::client::stream::StoredMessage;
+use crate::store::nats::errors::transient;
 use crate::store::{RecordRun, StoreErrorCause, Tail, end_with};
 
 /// A reader returns records in runs. It stops adding record batches to a run at this number of records.
@@ -149,8 +151,11 @@ impl Reader {
                         .then_some(false),
                 });
         if !is_buffered.await? {
-            let source = &self.fetcher.source;
-            match source.read(next_sequence, self.last_sequence).await {
+            // Spawn a task, so that a caller that stops polling does not keep its part of the budget of reads.
+            let fetcher = Arc::clone(&self.fetcher);
+            let last = self.last_sequence;
+            let task = tokio::spawn(async move { fetcher.read(next_sequence, last).await });
+            match AbortOnDropHandle::new(task).await.map_err(transient)? {
                 Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
                 result => self.unread_messages = result?.into(),
             }

@@ -1,6 +1,6 @@
 //! Sets of checkpoints, trims, and a log that is full.
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Assigned, ClusterRecord, HistoryRecord, NodeGone, SubscriptionRecord, WebhookRecord,
     WorkerChange,
 };

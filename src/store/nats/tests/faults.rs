@@ -305,6 +305,28 @@ async fn appends_keep_their_order_while_one_leader_is_killed_and_the_next_is_fro
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
+async fn an_unanswered_request_times_out_on_a_busy_link_and_on_a_silent_one() {
+    let mut nats = Nats::start(1).unwrap();
+    let store = connect(settings(&nats)).await;
+    let requester = &store.connection.requester;
+    let unanswered = || requester.timeout(Duration::from_secs(2), std::future::pending::<()>());
+    let traffic = async {
+        loop {
+            requester.echo().await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        outcome = timeout(LONG_TIMEOUTS.operation, unanswered()) => assert_eq!(outcome, Ok(None)),
+        () = traffic => {}
+    }
+    nats.freeze(0).unwrap();
+    let outcome = timeout(LONG_TIMEOUTS.operation, unanswered()).await;
+    assert_eq!(outcome, Ok(None));
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
 async fn a_read_does_not_wait_for_a_frozen_replica() {
     let nats = Nats::start(1).unwrap();
     let log = connect_log(settings(&nats)).await;

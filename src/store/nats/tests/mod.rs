@@ -13,10 +13,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
-use oncewire_harness::nats::Nats;
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Body, FailureCertainty, MessageRecord, Offset, Proposer, Published, Record,
 };
+use oncewire_harness::nats::Nats;
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -104,6 +104,7 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
         },
         metadata: Metadata::default(),
         client: None,
+        is_latest: false,
     }));
     Arc::new(Record {
         key: Proposer::first_key(BootId(1)),

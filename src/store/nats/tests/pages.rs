@@ -1,7 +1,7 @@
 //! Pages: their pieces, their loss, and a store that is full.
 
 use async_nats::{HeaderMap, header};
-use oncewire_protocol::log::PageId;
+use oncewire_core::log::PageId;
 
 use super::*;
 use crate::store::conformance::{CheckpointLookup, save};

@@ -7,7 +7,7 @@ use crate::store::nats::records::fetcher::BUFFER_BYTES_MAX;
 use crate::store::nats::records::record_batch::{
     BATCH_RECORDS_MAX, BATCHERS_MAX, BatchHeader, ContinuityChecker, EncodedRecords, RecordBatch,
 };
-use oncewire_protocol::log::ClusterRecord;
+use oncewire_core::log::ClusterRecord;
 
 #[tokio::test]
 #[ignore = "needs nats-server"]

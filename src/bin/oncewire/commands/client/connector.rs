@@ -49,6 +49,11 @@ impl Connector {
         })
     }
 
+    /// Returns the name of the hub.
+    pub fn hub_name(&self) -> String {
+        self.target.hub_name()
+    }
+
     /// Opens the session. Notices about disconnects and retries are printed to standard error.
     ///
     /// # Errors

@@ -1,34 +1,38 @@
 //! Reads standard input, on a separate thread so that the session keeps running.
 
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, BufReader, Read, Stdin};
 
+use oncewire::text;
 use tokio::sync::mpsc;
 
 /// Maximum line length, in bytes. The gateway's limit on message size is usually lower.
 const LINE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum number of bytes that one read adds to a chunk.
-const CHUNK_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of bytes in one read.
+const READ_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of lines or chunks that wait in the channel for the receiver.
 const READ_AHEAD_MAX: usize = 8;
 
 /// A channel of lines or chunks, which closes at the end of the input.
 pub type Input = mpsc::Receiver<io::Result<String>>;
 
+/// Standard input, decoded.
+type Text = text::Reader<BufReader<Stdin>>;
+
 /// Returns the lines of standard input, without their line endings.
 pub fn stdin_lines() -> Input {
-    spawn_reader(|| read_line(&mut io::stdin().lock()))
+    spawn_reader(read_line)
 }
 
 /// Returns the text of standard input as it arrives.
 pub fn stdin_chunks() -> Input {
-    let mut pending = Vec::new();
-    spawn_reader(move || read_chunk(&mut io::stdin(), &mut pending))
+    spawn_reader(read_chunk)
 }
 
-fn spawn_reader(mut read: impl FnMut() -> io::Result<Option<String>> + Send + 'static) -> Input {
+fn spawn_reader(read: fn(&mut Text) -> io::Result<Option<String>>) -> Input {
     let (sender, receiver) = mpsc::channel(READ_AHEAD_MAX);
     std::thread::spawn(move || {
-        while let Some(text) = read().transpose() {
+        let mut input = Text::new(BufReader::with_capacity(READ_BYTES_MAX, io::stdin()));
+        while let Some(text) = read(&mut input).transpose() {
             if sender.blocking_send(text).is_err() {
                 return;
             }
@@ -37,36 +41,18 @@ fn spawn_reader(mut read: impl FnMut() -> io::Result<Option<String>> + Send + 's
     receiver
 }
 
-/// Reads the whole characters that have arrived, at least one, or `None` at the end of the input. `pending` keeps
-/// the other bytes for the next call. Fails if the input is not UTF-8.
-fn read_chunk(input: &mut impl Read, pending: &mut Vec<u8>) -> io::Result<Option<String>> {
-    let not_utf8 = || io::Error::other("the input is not UTF-8");
-    let mut buffer = [0; CHUNK_BYTES_MAX];
-    loop {
-        let text = pending
-            .utf8_chunks()
-            .next()
-            .map_or("", |chunk| chunk.valid())
-            .to_owned();
-        if !text.is_empty() {
-            pending.drain(..text.len());
-            return Ok(Some(text));
-        }
-        // Without a length, the error is a character that more input may complete.
-        if str::from_utf8(pending).is_err_and(|error| error.error_len().is_some()) {
-            return Err(not_utf8());
-        }
-        match input.read(&mut buffer)? {
-            0 if pending.is_empty() => return Ok(None),
-            0 => return Err(not_utf8()),
-            length => pending.extend_from_slice(&buffer[..length]),
-        }
-    }
+/// Reads the whole characters that have arrived, at least one, or `None` at the end of the input. Fails if the input
+/// is not text.
+fn read_chunk(input: &mut Text) -> io::Result<Option<String>> {
+    let chunk = str::from_utf8(input.fill_buf()?)
+        .map_err(io::Error::other)?
+        .to_owned();
+    input.consume(chunk.len());
+    Ok((!chunk.is_empty()).then_some(chunk))
 }
 
-/// Reads one line without its ending, or `None` at the end of the input. Fails if it is too long or not
-/// UTF-8.
-fn read_line(input: &mut impl BufRead) -> io::Result<Option<String>> {
+/// Reads one line without its ending, or `None` at the end of the input. Fails if it is too long or not text.
+fn read_line(input: &mut Text) -> io::Result<Option<String>> {
     let mut line = Vec::new();
     let mut input = input.take((LINE_BYTES_MAX + "\r\n".len()) as u64);
     if input.read_until(b'\n', &mut line)? == 0 {
@@ -80,7 +66,5 @@ fn read_line(input: &mut impl BufRead) -> io::Result<Option<String>> {
             "the line is longer than {LINE_BYTES_MAX} bytes"
         )));
     }
-    String::from_utf8(line)
-        .map(Some)
-        .map_err(|_| io::Error::other("the line is not UTF-8"))
+    String::from_utf8(line).map(Some).map_err(io::Error::other)
 }

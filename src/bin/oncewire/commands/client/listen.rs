@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::AsFd as _;
 
 use oncewire_client::Client;
-use oncewire_protocol::log::Rewind;
+use oncewire_core::log::Rewind;
 use oncewire_protocol::wire::{GroupName, SequenceId};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
@@ -63,12 +63,16 @@ pub fn run(args: &ListenArgs) -> Result<(), Failure> {
 /// Joins the groups, and prints messages until `--count` is reached.
 async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Failure> {
     let client = connector.connect().await?;
+    let hub = connector.hub_name();
     if args.groups.is_empty() {
-        print_notice("listening, without joining a group");
+        print_notice(&format!(
+            "listening in the hub {hub}, without joining a group"
+        ));
     }
     let mut rewound_after = BTreeMap::new();
     for group in &args.groups {
         let after = join(&client, group.as_str(), args).await?;
+        print_notice(&format!("listening to {group} in the hub {hub}"));
         rewound_after.insert(group.as_str(), after);
         if group.looks_like_pattern() {
             print_notice(&format!(
@@ -116,7 +120,6 @@ async fn join(
     if ack.rewind.is_some_and(|rewind| !rewind.is_complete) {
         print_notice("the rewind is incomplete: its oldest messages are missing");
     }
-    print_notice(&format!("listening to {group}"));
     Ok(ack.rewind.and_then(|rewind| rewind.after))
 }
 

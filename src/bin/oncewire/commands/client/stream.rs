@@ -31,7 +31,8 @@ pub async fn write(client: &Client, group: &GroupName, id: &str) -> Result<(), F
     loop {
         match timeout(KEEPALIVE_INTERVAL, chunks.recv()).await {
             Ok(Some(chunk)) => {
-                let text = chunk.map_err(usage_failure)?;
+                let text =
+                    chunk.map_err(|error| usage_failure(format!("standard input: {error}")))?;
                 stream.write(text).await.map_err(failed)?;
             }
             Ok(None) => break,

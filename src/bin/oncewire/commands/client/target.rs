@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use clap::Args;
 use oncewire::auth::AccessKeys;
 use oncewire::config::{
-    DEVELOPMENT_KEY, Secret, is_loopback, parse_listen_address, parse_public_url, parse_secret,
+    DEVELOPMENT_KEY, Overrides, Secret, is_loopback, parse_listen_address, parse_public_url,
+    parse_secret,
 };
 use oncewire_protocol::wire::HubName;
 use url::Url;
 
-use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, url_for_all_groups};
+use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB, load_signing, url_for_all_groups};
 use crate::failure::{Failure, usage_failure};
 
 const FORMAT_ADVICE: &str = "give a connection string (Endpoint=https://…;AccessKey=…;) in quotes, or a client URL (wss://…)";
@@ -26,6 +27,11 @@ pub struct ConnectionArgs {
     /// command line [default: the local `oncewire dev`]
     #[arg(long, value_name = "TARGET", env = "ONCEWIRE_CONNECT", hide_env_values = true, value_parser = parse_secret)]
     pub connect: Option<Secret>,
+
+    /// Configuration file of the gateway, instead of --connect. The command reads the access key and the gateway's URL
+    /// from this file and from the gateway's environment variables
+    #[arg(long, value_name = "FILE", conflicts_with = "connect")]
+    pub config: Option<PathBuf>,
 
     /// Address of the local `oncewire dev`, which reads the same variable
     #[arg(long, env = "ONCEWIRE_LISTEN", default_value = DEVELOPMENT_ADDRESS, value_parser = parse_listen_address, hide = true)]
@@ -61,7 +67,17 @@ impl Target {
     /// # Errors
     /// Fails if the flags do not identify a gateway, or contradict each other.
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
-        let gateway = parse_gateway(args.connect.as_ref(), args.dev_address)?;
+        let gateway = match &args.config {
+            Some(file) => {
+                let (endpoint, keys) = load_signing(Some(file), Overrides::from_env())?;
+                Gateway::AccessKey {
+                    endpoint,
+                    keys: Box::new(keys),
+                    is_dev: false,
+                }
+            }
+            None => parse_gateway(args.connect.as_ref(), args.dev_address)?,
+        };
         if matches!(gateway, Gateway::ClientUrl(_)) && (args.hub.is_some() || args.user.is_some()) {
             return Err(invalid_target_error(
                 "--hub and --user are not allowed with a client URL",
@@ -82,10 +98,24 @@ impl Target {
         match &self.gateway {
             Gateway::ClientUrl(url) => Ok(url.clone()),
             Gateway::AccessKey { endpoint, keys, .. } => {
-                let hub = self.hub.as_ref().map_or(DEVELOPMENT_HUB, HubName::as_str);
-                url_for_all_groups(keys, endpoint, hub, self.user.as_deref())
+                url_for_all_groups(keys, endpoint, &self.hub_name(), self.user.as_deref(), true)
             }
         }
+    }
+
+    /// Returns the name of the hub. A client URL has it in the parameter `hub`, or at the end of its path.
+    pub fn hub_name(&self) -> String {
+        let Gateway::ClientUrl(url) = &self.gateway else {
+            let hub = self.hub.as_ref().map_or(DEVELOPMENT_HUB, HubName::as_str);
+            return hub.to_owned();
+        };
+        if let Some((_, hub)) = url.path().rsplit_once("/hubs/") {
+            return hub.trim_end_matches('/').to_owned();
+        }
+        let hub = url
+            .query_pairs()
+            .find(|(name, _)| name.eq_ignore_ascii_case("hub"));
+        hub.map(|(_, hub)| hub.into_owned()).unwrap_or_default()
     }
 
     /// Returns true if the target uses the development key, and so is presumably `oncewire dev`.

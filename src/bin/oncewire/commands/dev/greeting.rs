@@ -39,6 +39,7 @@ pub fn format_greeting(
         &base_url,
         DEVELOPMENT_HUB,
         Some("dev"),
+        false,
     )?;
     let demo_url = style(&base_url).cyan().bold();
     let mut greeting = format!(

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use clap::builder::BoolishValueParser;
 use oncewire::config::{
-    Config, ConfigWarning, DEVELOPMENT_KEY, DefaultArgs, DevMode, FlatConfig, Overrides, RuleArgs,
-    Secret, StorageArgs, Store, parse_listen_address,
+    Config, ConfigWarning, DEVELOPMENT_KEY, DevMode, FlatConfig, Overrides, RuleArgs, Secret,
+    StorageArgs, Store, Variables, parse_listen_address,
 };
 use oncewire::gateway::Gateway;
 use oncewire::store::check_directory_version;
 use oncewire::telemetry;
 use tokio::process::Command;
 
+use super::serve::describe_file;
 use crate::args::LoggingArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
@@ -40,6 +40,8 @@ Without --config, all groups of every hub have history and presence. With it, th
 file's rules, and its access_key, admin_key, public_urls, allowed_origins, trusted_proxies and
 client_address_from are ignored.
 
+The environment variables of `serve` apply too, except those of these six settings.
+
 As with `serve`, a hub keeps its earlier rules if the new ones would delete data. To change them
 anyway, run `oncewire rules apply`.";
 
@@ -51,21 +53,16 @@ pub struct DevArgs {
     config: Option<PathBuf>,
 
     /// Loopback address and port to listen on; port 0 picks a free port [default: 127.0.0.1:7080]
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_LISTEN", value_parser = parse_listen_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
 
     /// Also serve HTTPS, with a self-signed certificate that is stored in the data directory. Your clients must
     /// trust this certificate
-    #[arg(
-        long,
-        visible_alias = "tls",
-        env = "ONCEWIRE_TLS_SELF_SIGNED",
-        value_parser = BoolishValueParser::new()
-    )]
+    #[arg(long, visible_alias = "tls")]
     tls_self_signed: bool,
 
     /// Loopback address and port for HTTPS; port 0 picks a free port [default: 127.0.0.1:8443]
-    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_TLS_LISTEN", value_parser = parse_listen_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_listen_address)]
     tls_listen: Option<SocketAddr>,
 
     /// Loopback address and port of the admin dashboard [default: 127.0.0.1:7081, or a free port if you change
@@ -122,7 +119,13 @@ pub fn run(args: &DevArgs) -> Result<(), Failure> {
 
 /// Returns the settings that override the file. After a restart, they include the previous child's ports.
 fn build_overrides(args: &DevArgs) -> Result<Overrides, Failure> {
-    let addresses = [args.listen, args.tls_listen, args.admin_listen];
+    let given = Overrides {
+        listen: args.listen,
+        tls_listen: args.tls_listen,
+        ..Overrides::from_env()
+    };
+    let given = Config::load_for_lookup(None, given).map_err(usage_failure)?;
+    let addresses = [given.listen, Some(given.tls_listen), args.admin_listen];
     if addresses
         .iter()
         .flatten()
@@ -145,7 +148,7 @@ fn build_overrides(args: &DevArgs) -> Result<Overrides, Failure> {
         }),
         rules: args.rules.clone(),
         storage: args.storage.clone(),
-        ..Overrides::default()
+        ..Overrides::from_env()
     };
     let default_data_dir = &mut overrides.storage.defaults.default_data_dir;
     default_data_dir.get_or_insert_with(|| DATA_DIRECTORY.into());
@@ -169,8 +172,8 @@ fn load_config(file: Option<&Path>, overrides: &Overrides) -> Result<Config, Fai
         ));
     }
     // Look at the store first, so that nobody is asked to mend the settings of a cluster that won't run.
-    let in_file = Config::load_for_lookup(file, &DefaultArgs::default()).map_err(usage_failure)?;
-    if overrides.storage.store.unwrap_or(in_file.store) == Store::Nats {
+    let unchecked = Config::load_for_lookup(file, overrides.clone()).map_err(usage_failure)?;
+    if unchecked.store == Store::Nats {
         return Err(usage_failure(
             "dev runs a single gateway; add --store disk, or for a cluster, use serve --store nats",
         ));
@@ -206,22 +209,29 @@ fn create_ignored_directory() -> std::io::Result<()> {
     fs::write(file, "*\n")
 }
 
-/// Logs what `serve` would warn of, and the settings of `file` that are not in effect.
-fn warn_about_file(file: &Path, config: &Config) -> Result<(), Failure> {
-    for warning in config.warnings() {
-        if warning != ConfigWarning::DemoEnabled {
-            tracing::warn!("{warning}");
+/// Logs the settings of `file` and of the environment that are not in effect. With a file, also logs what `serve`
+/// would warn of.
+fn warn_about_settings(file: Option<&Path>, config: &Config) -> Result<(), Failure> {
+    let mut text = String::new();
+    if let Some(file) = file {
+        tracing::info!("{}", describe_file(Some(file)));
+        for warning in config.warnings() {
+            if warning != ConfigWarning::DemoEnabled {
+                tracing::warn!("{warning}");
+            }
         }
+        text = Config::read_file(file).map_err(usage_failure)?;
     }
-    let keys = FlatConfig::keys_in(&Config::read_file(file).map_err(usage_failure)?);
+    let keys = FlatConfig::keys_in(&text);
+    let variables = Variables::from_env();
     for key in DevMode::IGNORED_KEYS {
-        if keys.contains(key) {
-            tracing::warn!("dev ignores {key}: it has its own keys, and serves only this machine");
+        let in_file = keys.contains(key).then_some(key);
+        if let Some(name) = in_file.or(variables.name_of(key)) {
+            tracing::warn!("dev ignores {name}: it has its own keys, and serves only this machine");
         }
     }
-    let in_file =
-        Config::load_for_lookup(Some(file), &DefaultArgs::default()).map_err(usage_failure)?;
-    for (listener, address) in in_file.listeners() {
+    let given = Config::load_for_lookup(file, Overrides::from_env()).map_err(usage_failure)?;
+    for (listener, address) in given.listeners() {
         if address.is_some_and(|address| !address.ip().is_loopback()) {
             tracing::warn!(
                 "dev moves {} to loopback, because its keys are public",
@@ -239,9 +249,7 @@ fn run_gateway(config: Config, overrides: Overrides, args: &DevArgs) -> Result<(
     exit_with_supervisor()?;
     telemetry::init(args.logging.format, &config.log).map_err(usage_failure)?;
     let file = args.config.as_deref();
-    if let Some(file) = file {
-        warn_about_file(file, &config)?;
-    }
+    warn_about_settings(file, &config)?;
     if config.store == Store::Disk && config.data_dir == Path::new(DATA_DIRECTORY) {
         create_ignored_directory()
             .with_context(|| format!("can't create the data directory {DATA_DIRECTORY}"))?;

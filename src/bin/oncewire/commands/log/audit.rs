@@ -7,7 +7,7 @@ use oncewire::config::Config;
 use oncewire::engine::DeliveryAudit;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{NatsStore, OfflineStore, ScanItem, Store};
-use oncewire_protocol::hub::{Hub, SubscriptionStatus};
+use oncewire_core::hub::{Hub, SubscriptionStatus};
 use oncewire_protocol::wire::HubName;
 
 use super::fold::fold_hub;

@@ -8,8 +8,8 @@ use futures_util::future::try_join_all;
 use indicatif::{HumanCount, ProgressBar};
 use oncewire::engine::read_backlog;
 use oncewire::store::{LogReader, StoredHub};
-use oncewire_protocol::hub::Export;
-use oncewire_protocol::log::{BootId, Extent, ExtentId, LogEpoch, PageId, Time};
+use oncewire_core::hub::Export;
+use oncewire_core::log::{BootId, Extent, ExtentId, LogEpoch, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::fold::{fold_hub, is_damage, read_intact};

@@ -12,9 +12,9 @@ use oncewire::engine::{HubUnavailable, find_losses, restore};
 use oncewire::store::{
     BlockingPool, LogReader, NatsStore, Store as _, StoreError, StoreErrorCause,
 };
-use oncewire_protocol::hub::{CheckpointConfig, Hub, HubConfig, Input};
-use oncewire_protocol::log::{BootId, Offset, Record};
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::hub::{CheckpointConfig, Hub, HubConfig, Input};
+use oncewire_core::log::{BootId, Offset, Record};
+use oncewire_core::session::MemoryBudget;
 use oncewire_protocol::wire::{HubName, SubscriptionName};
 use tokio::time::timeout;
 

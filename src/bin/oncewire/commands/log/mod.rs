@@ -311,7 +311,7 @@ fn data_directory(
     if file.is_none() {
         return Ok(defaults.default_data_dir.clone());
     }
-    let config = Config::load_for_lookup(file, defaults).map_err(usage_failure)?;
+    let config = Config::load_for_lookup(file, defaults.with_env()).map_err(usage_failure)?;
     Ok((config.store == Store::Disk).then_some(config.data_dir))
 }
 
@@ -455,10 +455,9 @@ fn cancel_restore(location: &Location, hub_filter: Option<&HubName>) -> Result<(
 
 /// Fails if the configuration keeps one of `hubs` in memory, because the gateway would then discard its files.
 fn check_durability(location: &LocationArgs, hubs: &[HubName]) -> Result<(), Failure> {
-    let Some(file) = &location.cluster.config else {
-        return Ok(());
-    };
-    let config = Config::load_for_lookup(Some(file), &location.defaults).map_err(usage_failure)?;
+    let file = location.cluster.config.as_deref();
+    let config =
+        Config::load_for_lookup(file, location.defaults.with_env()).map_err(usage_failure)?;
     for hub in hubs {
         if config.hub(hub.as_str()).durability == Durability::Memory {
             return Err(usage_failure(format!(

@@ -10,8 +10,8 @@ use oncewire::gateway::nats_settings;
 use oncewire::store::{
     BackupWriter, NatsStore, Store as _, StoreError, StoreErrorCause, StoredHub,
 };
-use oncewire_protocol::hub::Export;
-use oncewire_protocol::log::{CheckpointChange, Offset, Time};
+use oncewire_core::hub::Export;
+use oncewire_core::log::{CheckpointChange, Offset, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::export::{Source, bytes_of};

@@ -12,8 +12,8 @@ use oncewire::gateway::nats_settings;
 use oncewire::store::{
     NatsStore, RESTORE_COMMAND, RestoreState, Store as _, StoreErrorCause, StoredHub,
 };
-use oncewire_protocol::hub::StoredParts;
-use oncewire_protocol::log::{BootId, CheckpointChange, Offset};
+use oncewire_core::hub::StoredParts;
+use oncewire_core::log::{BootId, CheckpointChange, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::RepairOptions;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use indicatif::HumanCount;
-use oncewire_protocol::log::Record;
+use oncewire_core::log::Record;
 
 /// The record count and total bytes for each kind of record. Displays as one indented line per kind.
 #[derive(Default)]

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use indicatif::{HumanBytes, HumanCount};
 use oncewire::engine::format_time;
 use oncewire::store::{HubReport, OfflineStore, RepairSpace, RepairedHub, ScanItem, StoreError};
-use oncewire_protocol::hub::{Repair, RepairError, RepairReport, Search, StoredParts};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Repair, RepairError, RepairReport, Search, StoredParts};
+use oncewire_core::log::{
     BootId, CheckpointChange, FailureCertainty, LogEpoch, Offset, PageId, Time,
 };
 use oncewire_protocol::wire::HubName;

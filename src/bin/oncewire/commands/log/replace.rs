@@ -3,8 +3,8 @@
 use anyhow::{Result, bail};
 use indicatif::HumanBytes;
 use oncewire::store::{NatsStore, StagedHub, Store as _};
-use oncewire_protocol::hub::{Export, FoundRevocations, StoredParts};
-use oncewire_protocol::log::{CheckpointChange, Item, LogEpoch, Offset, Page};
+use oncewire_core::hub::{Export, FoundRevocations, StoredParts};
+use oncewire_core::log::{CheckpointChange, Item, LogEpoch, Offset, Page};
 use oncewire_protocol::wire::HubName;
 
 use super::export::Source;

@@ -17,8 +17,8 @@ use oncewire::store::{
     DiskRestore, HubReport, LogReader, NatsStore, OfflineLog, OfflineStore, RESTORE_COMMAND,
     ScanItem, Store as _, StoreError, StoreErrorCause,
 };
-use oncewire_protocol::hub::{FoundRevocations, StoredParts};
-use oncewire_protocol::log::{CheckpointChange, LogEpoch, Offset, Time};
+use oncewire_core::hub::{FoundRevocations, StoredParts};
+use oncewire_core::log::{CheckpointChange, LogEpoch, Offset, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::oneshot;
 

@@ -6,7 +6,7 @@ use clap::builder::PossibleValuesParser;
 use indicatif::HumanCount;
 use oncewire::rest::{List, MessageDetails};
 use oncewire::telemetry::truncate_with_ellipsis;
-use oncewire_protocol::log::MessageState;
+use oncewire_core::log::MessageState;
 use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -65,6 +65,10 @@ pub struct PurgeArgs {
     /// earlier message of the group disappear at once. The others disappear when the queue reaches them
     #[arg(long)]
     group: Option<String>,
+
+    /// With --state dead, delete only the dead letter with this key. Repeat the flag for several keys
+    #[arg(long = "key", value_name = "KEY")]
+    keys: Vec<String>,
 
     #[command(flatten)]
     target: Target,
@@ -147,20 +151,23 @@ fn table_row(json: &RawValue) -> Result<[String; 7], Failure> {
     Ok(cells.map(|cell| escape_controls(&cell)))
 }
 
+/// Returns the body that chooses the dead letters with these keys. Without keys, it chooses nothing in particular.
+fn keys_body(keys: &[String]) -> String {
+    if keys.is_empty() {
+        return json!({}).to_string();
+    }
+    json!({ "keys": keys }).to_string()
+}
+
 pub async fn replay(ReplayArgs { keys, target }: &ReplayArgs) -> Result<(), Failure> {
     #[derive(Deserialize)]
     struct Replayed {
         replayed: u64,
     }
-    let body = if keys.is_empty() {
-        json!({})
-    } else {
-        json!({ "keys": keys })
-    };
     let path = ["subscriptions", target.name.as_str(), ":replay"];
     let response = target
         .client()?
-        .call(Method::POST, &path, &[], body.to_string())
+        .call(Method::POST, &path, &[], keys_body(keys))
         .await?;
     let Replayed { replayed } = parse(response.body())?;
     print(&format!("replayed dead letters: {}", HumanCount(replayed)))
@@ -179,7 +186,7 @@ pub async fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     }
     let response = target
         .client()?
-        .call(Method::POST, &path, &query, String::new())
+        .call(Method::POST, &path, &query, keys_body(&args.keys))
         .await?;
     let Purged { purged } = parse(response.body())?;
     if args.group.is_some() {
