@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::Stream;
-use oncewire_common::wire::{
+use oncewire_protocol::wire::{
     EventName, InvokeResponse, Metadata, PRESENCE_SUFFIX, Payload, StreamId, StreamOptions,
     Upstream,
 };
@@ -450,8 +450,9 @@ impl Client {
         mut content: Content,
     ) -> Result<(Upstream, Option<Bytes>), Error> {
         let state = content.state.take();
+        let is_latest = std::mem::take(&mut content.is_latest);
         let message = content.into_message(group)?;
-        Ok((message.into_request(UNASSIGNED), state))
+        Ok((message.into_request(UNASSIGNED, is_latest), state))
     }
 
     /// Validates and returns the name, payload and metadata of an event or invocation.

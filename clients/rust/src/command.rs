@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use oncewire_common::wire::{
+use oncewire_protocol::wire::{
     self, AckId, Delivery, GroupName, InvokeResponse, Outcome, Payload, RewindOutcome, StreamError,
     StreamId, StreamOptions, Upstream,
 };

@@ -1,7 +1,7 @@
 //! The content that a client sends: data, metadata and options.
 
 use bytes::Bytes;
-use oncewire_common::wire::{
+use oncewire_protocol::wire::{
     GroupName, MESSAGE_ID_KEY, Metadata, Payload, PayloadKind, TransactionMessage,
 };
 use serde_json::value::RawValue;
@@ -20,6 +20,7 @@ pub struct Content {
     /// The message id, or the id of an invocation.
     pub(crate) id: Option<String>,
     no_echo: bool,
+    pub(crate) is_latest: bool,
     /// The message's time to live, or 0 if it does not expire.
     ttl_seconds: u16,
     /// The application's own state, which is saved in the client's store and is not sent.
@@ -72,6 +73,13 @@ impl Content {
         self
     }
 
+    /// Makes the message replace this session's earlier `latest` message to the same group, for each member that has not
+    /// acknowledged that one. The client itself sends every message. Transactions and streams refuse this option.
+    pub fn latest(mut self) -> Self {
+        self.is_latest = true;
+        self
+    }
+
     /// Sets the time after which the message is no longer delivered, up to 300 seconds. With the default of
     /// 0, the message does not expire.
     pub fn ttl_seconds(mut self, seconds: u16) -> Self {
@@ -89,7 +97,14 @@ impl Content {
     }
 
     /// Validates and returns the payload and the metadata. The id, if any, is added to the metadata.
+    /// Fails if `is_latest` is still set, which only a single publish takes.
     pub(crate) fn into_parts(self) -> Result<(Payload, Metadata), Error> {
+        if self.is_latest {
+            return Err(Error::invalid(
+                "latest",
+                "only a single publish can have it",
+            ));
+        }
         // The encoder copies the data unchecked, so data of another type could change the rest of the frame.
         let data = &self.payload.bytes;
         let is_valid = match self.payload.kind {
@@ -158,6 +173,7 @@ impl From<Payload> for Content {
             metadata: Vec::new(),
             id: None,
             no_echo: false,
+            is_latest: false,
             ttl_seconds: 0,
             state: None,
         }

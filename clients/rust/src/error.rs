@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
-use oncewire_common::wire::{AckError, DecodeError, ErrorName};
+use oncewire_protocol::wire::{AckError, DecodeError, ErrorName};
 
 /// The reason why a call failed.
 ///
@@ -44,6 +44,9 @@ pub enum Error {
     },
     /// The request may have been executed, or is still in the store and will be resent by the next process.
     /// Holds the reason why this client will not learn its outcome.
+    ///
+    /// Publish a message again only if it has a message id. The id prevents a duplicate only while the hub
+    /// remembers it: by default for 5 minutes (the gateway's setting `message_id_window_seconds`).
     #[error("it may or may not have been executed: {0}")]
     OutcomeUnknown(Box<Error>),
     /// The session has ended, or could not be resumed in time. Holds a human-readable reason.

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use oncewire_common::wire::{AckError, ConnectionId, GroupName, Upstream, UserId};
+use oncewire_protocol::wire::{AckError, ConnectionId, GroupName, Upstream, UserId};
 
 use crate::error::{ConnectError, Error};
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use oncewire_common::wire::{AckId, Upstream, encode_upstream};
+use oncewire_protocol::wire::{AckId, Upstream, encode_upstream};
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 
 use crate::command::{Ack, AckIdSource, Capacity, Command, Reply, Submission};

@@ -87,8 +87,11 @@ pub use handle::PendingAck;
 pub use message::Message;
 /// The protocol's message types, some of which appear in this crate's interface. See
 /// [Stability](crate#stability).
-pub use oncewire_common::wire;
-pub use oncewire_common::wire::{ErrorName, InvokeResponse, StreamOptions, Upstream as Request};
+pub use oncewire_protocol::wire;
+// If this had a page under its new name, rustdoc would link to that page under the old one.
+#[doc(no_inline)]
+pub use oncewire_protocol::wire::Upstream as Request;
+pub use oncewire_protocol::wire::{ErrorName, InvokeResponse, StreamOptions};
 pub use presence::Presence;
 pub use roster::Member;
 pub use settings::{Acknowledge, OUTSTANDING_BYTES_MAX, OUTSTANDING_MAX, Protocol};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_common::wire::{
+use oncewire_protocol::wire::{
     GroupName, MESSAGE_ID_KEY, Metadata, Payload, PayloadKind, Sender, StreamPart,
 };
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use oncewire_common::wire::{ErrorName, GroupName, Metadata, Upstream};
+use oncewire_protocol::wire::{ErrorName, GroupName, Metadata, Upstream};
 use tokio::sync::watch;
 
 use crate::command::Command;

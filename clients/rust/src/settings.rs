@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use oncewire_common::client::{ClientSettings, WatchdogSettings};
-use oncewire_common::wire::{
+use oncewire_protocol::client::{ClientSettings, WatchdogSettings};
+use oncewire_protocol::wire::{
     DecodeError, FrameKind, Subprotocol, Upstream, decode_invalid, decode_upstream,
 };
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
-use oncewire_common::client::{Frame, Input, Recovery, SocketId};
-use oncewire_common::wire::{FrameKind, SequenceId};
+use oncewire_protocol::client::{Frame, Input, Recovery, SocketId};
+use oncewire_protocol::wire::{FrameKind, SequenceId};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -300,7 +300,12 @@ fn quotes_token(url: &Url, text: &str) -> bool {
 fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    #[expect(
+        deprecated,
+        reason = "rustls prefers aws-lc-rs, which would add a large C library to every build"
+    )]
+    let provider = ring::default_provider();
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider));
     let builder = builder
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;

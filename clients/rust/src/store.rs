@@ -27,7 +27,8 @@ pub trait Store: Send + 'static {
 
 const LOCK_FILE: &str = "lock";
 const VALUE_FILE: &str = "session";
-/// The temporary file to which a new value is written. It is then renamed to `VALUE_FILE`.
+/// The temporary file to which a new value is written. It is then renamed to `VALUE_FILE`. With the random names of a
+/// `NamedTempFile`, each crash during a write would leave a copy of the unsent messages behind.
 const NEW_VALUE_FILE: &str = "session.new";
 
 /// A store in a directory. It survives a power failure, at the price of two syncs per write.
@@ -150,6 +151,8 @@ mod tests {
         assert_eq!(store.load().unwrap().unwrap(), b"old");
         store.save(b"new").unwrap();
         assert_eq!(store.load().unwrap().unwrap(), b"new");
+        let file_count = fs::read_dir(directory.path()).unwrap().count();
+        assert_eq!(file_count, [LOCK_FILE, VALUE_FILE].len());
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use oncewire_common::wire::limits::STREAM_ERROR_BYTES_MAX;
-use oncewire_common::wire::{
+use oncewire_protocol::wire::limits::STREAM_ERROR_BYTES_MAX;
+use oncewire_protocol::wire::{
     ErrorName, StreamAction, StreamError, StreamId, StreamOptions, Upstream,
 };
 use tokio::sync::oneshot;

@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_common::wire::limits::REASON_BYTES_MAX;
-use oncewire_common::wire::{Delivery, Outcome, Settle, StreamLease, Upstream};
+use oncewire_protocol::wire::limits::REASON_BYTES_MAX;
+use oncewire_protocol::wire::{Delivery, Outcome, Settle, StreamLease, Upstream};
 use tokio::sync::{mpsc, watch};
 
 use crate::command::{AckIdSource, Command, Lease};

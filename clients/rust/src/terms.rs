@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use oncewire_common::client::SessionTerms;
-use oncewire_common::wire::UserId;
-use oncewire_common::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
+use oncewire_protocol::client::SessionTerms;
+use oncewire_protocol::wire::UserId;
+use oncewire_protocol::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
 use parking_lot::Mutex;
 
 use crate::error::Error;

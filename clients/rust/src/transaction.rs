@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncewire_common::wire::{Outcome, Settle, TransactionMessage, Upstream};
+use oncewire_protocol::wire::{Outcome, Settle, TransactionMessage, Upstream};
 
 use crate::command::{Ack, AckIdSource, Command};
 use crate::content::Content;

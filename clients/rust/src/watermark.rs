@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use oncewire_common::wire::{ConnectionId, SequenceId, Upstream};
+use oncewire_protocol::wire::{ConnectionId, SequenceId, Upstream};
 use uuid::Uuid;
 
 use crate::error::Error;

@@ -1,7 +1,7 @@
 //! Carries out the application's commands.
 
-use oncewire_common::client::{INPUT_ACK_ID_BASE, Input};
-use oncewire_common::wire::{AckId, GroupName, Upstream};
+use oncewire_protocol::client::{INPUT_ACK_ID_BASE, Input};
+use oncewire_protocol::wire::{AckId, GroupName, Upstream};
 
 use super::session::{Effect, Origin};
 use super::{Driver, Stop};

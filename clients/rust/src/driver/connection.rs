@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use oncewire_common::client::{Frame, Input, SocketId};
-use oncewire_common::wire::ReconnectionToken;
+use oncewire_protocol::client::{Frame, Input, SocketId};
+use oncewire_protocol::wire::ReconnectionToken;
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use oncewire_common::wire::{GroupName, SequenceId};
+use oncewire_protocol::wire::{GroupName, SequenceId};
 use tokio::sync::mpsc;
 
 use super::session::Session;

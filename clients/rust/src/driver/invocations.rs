@@ -1,7 +1,7 @@
 //! Calls of the event handler that have no response yet.
 
 use indexmap::IndexMap;
-use oncewire_common::wire::{InvokeResponse, Upstream};
+use oncewire_protocol::wire::{InvokeResponse, Upstream};
 
 use super::session::Session;
 use crate::command::{Capacity, Reply};

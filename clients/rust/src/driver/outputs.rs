@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use oncewire_common::client::{Frame, Input, Outcome, Output, SocketId};
-use oncewire_common::wire::{
+use oncewire_protocol::client::{Frame, Input, Outcome, Output, SocketId};
+use oncewire_protocol::wire::{
     AckId, CloseCode, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId,
     ServerMessage, Tombstone, Upstream, decode_downstream,
 };
@@ -95,14 +95,10 @@ impl Driver {
                 self.session.is_dirty = true;
             }
             ServerMessage::Control(Downstream::Ack {
-                ack_id,
-                position,
-                error,
-                ..
+                ack_id, position, ..
             }) => {
                 if let Some(outstanding) = self.session.outstanding.get_mut(ack_id) {
                     outstanding.position.clone_from(position);
-                    outstanding.was_refused |= error.is_some();
                 }
             }
             _ => {}

@@ -14,8 +14,8 @@ use std::task::Context;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use oncewire_common::client::{Frame, Recovery, SocketId};
-use oncewire_common::wire::ConnectionId;
+use oncewire_protocol::client::{Frame, Recovery, SocketId};
+use oncewire_protocol::wire::ConnectionId;
 
 use crate::socket::Dialer;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use indexmap::IndexMap;
-use oncewire_common::client::{self, ClientTime, Frame, Input, SavedState, SocketId};
-use oncewire_common::wire::{AckId, GroupName, PositionFields, SequenceId, Upstream};
+use oncewire_protocol::client::{self, ClientTime, Frame, Input, SavedState, SocketId};
+use oncewire_protocol::wire::{AckId, GroupName, PositionFields, SequenceId, Upstream};
 use tokio::time::Instant;
 
 use crate::command::{Ack, Capacity, Reply};
@@ -56,8 +56,6 @@ pub(super) struct Outstanding {
     pub submitted_at: Option<Moment>,
     /// The position and the rewind outcome in the request's latest ack.
     pub position: Option<Box<PositionFields>>,
-    /// True once the gateway has refused the request. Later requests may then be executed before its retry.
-    pub was_refused: bool,
     /// True if the application's state was saved with the request, and so counts on its being sent.
     pub has_state: bool,
 }
@@ -114,7 +112,6 @@ impl Session {
                     origin,
                     submitted_at: None,
                     position: None,
-                    was_refused: false,
                     has_state: state_ack_ids.contains(&ack_id),
                 };
                 outstanding.insert(ack_id, restored);
@@ -189,7 +186,6 @@ impl Session {
                 origin,
                 submitted_at: Some(Moment::now()),
                 position: None,
-                was_refused: false,
                 has_state: false,
             },
         );

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
-use oncewire_common::client::{Recovery, SavedState, SessionTerms};
-use oncewire_common::wire::{
+use oncewire_protocol::client::{Recovery, SavedState, SessionTerms};
+use oncewire_protocol::wire::{
     AckId, ConnectionId, GroupName, ReconnectionToken, UserId, encode_upstream,
 };
 use prost::Message as _;
@@ -291,7 +291,7 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_common::wire::Upstream;
+    use oncewire_protocol::wire::Upstream;
 
     use super::*;
 

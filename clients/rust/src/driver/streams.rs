@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
-use oncewire_common::wire::{
+use oncewire_protocol::wire::{
     AckError, ErrorName, Outcome, Payload, Settle, StreamAction, StreamError, StreamId,
     StreamLease, StreamOptions, Upstream,
 };

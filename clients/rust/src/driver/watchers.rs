@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_common::wire::GroupName;
+use oncewire_protocol::wire::GroupName;
 use tokio::sync::watch;
 
 use crate::error::Error;

@@ -4,11 +4,11 @@
 //! sends acks and jobs in the order of the log. A job that follows an ack on the same socket was thus granted after
 //! that request was submitted. A pong proves nothing, because a gateway that lags behind its log answers pings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use oncewire_common::client::ClientTime;
-use oncewire_common::wire::{AckId, Delivery, ErrorName, Outcome, SequenceId, Settle, Upstream};
+use oncewire_protocol::client::ClientTime;
+use oncewire_protocol::wire::{AckId, Delivery, ErrorName, Outcome, SequenceId, Settle, Upstream};
 use tokio::sync::{mpsc, watch};
 
 use super::credit::{Credit, LATE_SHARE};
@@ -24,10 +24,6 @@ const RENEWALS_PER_LEASE: u32 = 3;
 /// A renewal does not wait for the ack of the one before, which may be behind other jobs on a slow link. This many
 /// keep a lease for four times its length.
 const UNANSWERED_RENEWALS_MAX: u32 = 9;
-
-/// A lease is not renewed while its settlement is under way. This is the interval at which such a lease checks if the
-/// gateway has refused the settlement, so that renewals must resume, in milliseconds.
-const SETTLEMENT_CHECK_MS: u64 = 250;
 
 struct Worker {
     credit: Credit,
@@ -465,7 +461,7 @@ impl Workers {
     /// Does nothing before `next_deadline`. From then on:
     ///
     /// * releases each job that was sent to a `Subscription` which the application had already dropped;
-    /// * renews the leases that are due, unless their settlement is under way (see `settling_deliveries`);
+    /// * renews the leases that are due, also those whose settlement waits in the gateway;
     /// * pauses each worker that has a late renewal;
     /// * forgets each job that no worker has claimed before its lease ran out.
     pub fn fire_timers(&mut self, session: &mut Session) {
@@ -473,10 +469,7 @@ impl Workers {
         if self.next_deadline.is_none_or(|deadline| now < deadline) {
             return;
         }
-        let settling = settling_deliveries(session);
-        // All leases check at the same moments, so that they need only one timer.
-        let next_check = ClientTime((now.0 + 1).next_multiple_of(SETTLEMENT_CHECK_MS));
-        self.leases.retain(|id, lease| match lease.timer {
+        self.leases.retain(|_, lease| match lease.timer {
             // The application dropped its `Subscription` before the job reached it.
             Timer::RenewAt(_) if lease.state.is_closed() => {
                 session.submit(
@@ -484,10 +477,6 @@ impl Workers {
                     Origin::Cleanup,
                 );
                 false
-            }
-            Timer::RenewAt(time) if time <= now && settling.contains(id) => {
-                lease.timer = Timer::RenewAt(next_check);
-                true
             }
             Timer::RenewAt(time) if time <= now => {
                 renew(session, lease);
@@ -564,21 +553,6 @@ fn settlements_of(request: &Upstream) -> &[Settle] {
         Upstream::Transaction { settlements, .. } => settlements,
         _ => &[],
     }
-}
-
-/// Returns the ids of the deliveries whose settlement the gateway would execute before a new renewal. It would refuse
-/// that renewal, but count it against the rate limit. Only a settlement that has been refused, as by backpressure, lets
-/// renewals pass and needs them.
-fn settling_deliveries(session: &Session) -> BTreeSet<String> {
-    let mut ids = BTreeSet::new();
-    for outstanding in session.outstanding.values() {
-        for settle in settlements_of(&outstanding.request) {
-            if settle.outcome != Outcome::Renew && !outstanding.was_refused {
-                ids.insert(settle.delivery.clone());
-            }
-        }
-    }
-    ids
 }
 
 /// Returns the time since `moment`, in leases of `duration`.

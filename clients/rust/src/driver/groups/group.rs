@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_common::wire::{GroupName, Metadata, SequenceId, Upstream};
+use oncewire_protocol::wire::{GroupName, Metadata, SequenceId, Upstream};
 
 use super::place::Place;
 use crate::command::Ack;

@@ -15,7 +15,7 @@ pub(super) use group::StoredGroup;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use oncewire_common::wire::{
+use oncewire_protocol::wire::{
     ErrorName, GroupName, Message, Metadata, PositionFields, SequenceId, Upstream,
 };
 

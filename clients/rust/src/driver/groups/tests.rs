@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc;
 
-use oncewire_common::client::{Input, Output, SavedState};
-use oncewire_common::wire::{
+use oncewire_protocol::client::{Input, Output, SavedState};
+use oncewire_protocol::wire::{
     ConnectionId, Downstream, ErrorName, Payload, RewindOutcome, Sender, ServerMessage,
 };
 
