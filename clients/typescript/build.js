@@ -9,6 +9,8 @@ import { fileURLToPath } from "node:url";
 
 import { build, transform } from "esbuild";
 
+import { INTERNAL_NAMES, PART_NAMES } from "./internal_names.js";
+
 const root = path.dirname(fileURLToPath(import.meta.url));
 const out = path.join(root, "dist");
 
@@ -35,6 +37,8 @@ for (const entry of ["node", "react", "ai", "server"]) {
  */
 const BROWSERS = ["chrome100", "edge100", "firefox97", "safari15.4"];
 
+const SHORTENED = [...INTERNAL_NAMES, ...PART_NAMES];
+
 const common = {
   absWorkingDir: root,
   bundle: true,
@@ -49,9 +53,12 @@ const common = {
 const minified = {
   ...common,
   minify: true,
+  // Names such as `onFrame` are those of callbacks between the client's parts.
+  // No public, stored or sent property of these two builds may be named so.
+  mangleProps: new RegExp(`^on[A-Z]|^(${SHORTENED.join("|")})$`),
   sourcemap: true,
   sourcesContent: false,
-  lineLimit: 500,
+  lineLimit: 1_000,
 };
 await build({
   ...minified,
@@ -91,7 +98,7 @@ await build({
   entryPoints: ["src/node/index.ts"],
   outfile: path.join(out, "node.js"),
   platform: "node",
-  target: "node20",
+  target: "node26",
   // Imports move to the top of a bundle, so what must precede `ws` is one too.
   external: ["ws", "./lend_require.js"],
 });

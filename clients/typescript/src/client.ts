@@ -1,83 +1,30 @@
-/**
- * The client: its public methods, and the life of its session from the start to
- * the stop.
- */
+/** The client's public methods. */
 import { checkOptions, checkRewind } from "./base/arguments.js";
-import {
-  cancellable,
-  deferred,
-  ignore,
-  isThenable,
-  optional,
-  within,
-} from "./base/async.js";
-import {
-  AccessDeniedError,
-  ClosedError,
-  HandshakeError,
-  OutstandingLimitError,
-  SessionLostError,
-} from "./base/errors.js";
-import { byteLength, randomId } from "./base/host.js";
-import { Events } from "./events.js";
+import { cancellable, ignore, isThenable } from "./base/async.js";
+import { OutstandingLimitError } from "./base/errors.js";
+import { randomId } from "./base/host.js";
 import { type Group, openGroup } from "./groups/group.js";
-import { Groups, type GroupsOwner } from "./groups/groups.js";
-import { Inbox, type Message, ORPHANS_KEY } from "./groups/inbox.js";
+import type { Message } from "./groups/inbox.js";
 import type { JoinOptions } from "./groups/join.js";
-import { JoinRetries } from "./groups/join_retries.js";
-import { type Presence, Watchers } from "./groups/presence.js";
-import { parseWatermark } from "./groups/watermark.js";
+import type { Presence } from "./groups/presence.js";
 import { invoke } from "./invocation.js";
-import { type ClientUrl, isPage } from "./link/client_url.js";
-import {
-  Connection,
-  type ConnectionOwner,
-  isRefusal,
-  type SocketEnd,
-} from "./link/connection.js";
-import { Renewal } from "./link/renewal.js";
-import { Session } from "./link/session.js";
-import { Urls } from "./link/urls.js";
+import { Lifecycle } from "./lifecycle.js";
 import type * as Api from "./options.js";
+import type { Parts } from "./parts.js";
 import { MESSAGE_OPTIONS, publishRequest } from "./publish.js";
-import { Reporter } from "./reporter.js";
 import type { Request, SubmitOptions } from "./requests/request.js";
-import { Requests, STATE_KEY } from "./requests/requests.js";
-import { Tombstones } from "./requests/tombstones.js";
-import { Router } from "./router.js";
-import { type Settings, settingsOf } from "./settings.js";
-import { Journal } from "./stores/journal.js";
+import { settingsOf } from "./settings.js";
 import { pump } from "./streams/stream_pump.js";
 import type { StreamSource } from "./streams/stream_source.js";
-import { Streams, type StreamWriter } from "./streams/streams.js";
+import type { StreamWriter } from "./streams/streams.js";
 import { commit, newDraft } from "./transaction.js";
-import {
-  contentOf,
-  invokeResult,
-  publishResult,
-  toRequestInfo,
-} from "./translator.js";
-import type {
-  ConnectedFrame,
-  Downstream,
-  Metadata,
-  Response,
-  Tombstone,
-  Upstream,
-} from "./wire/frames.js";
+import { contentOf, publishResult } from "./translator.js";
+import type { Metadata, Response, Upstream } from "./wire/frames.js";
 import type { Payload } from "./wire/payload.js";
-import {
-  CLOSE_NORMAL,
-  CLOSE_SESSION_ENDED,
-  CLOSE_TO_RESUME,
-  CLOSE_TOKEN_REFUSED,
-} from "./wire/socket.js";
-import { checkGrace } from "./workers/lease.js";
 import { subscriptionOf } from "./workers/loop.js";
-import {
-  type SubscribeOptions,
-  type Subscription,
-  Subscriptions,
+import type {
+  SubscribeOptions,
+  Subscription,
 } from "./workers/subscriptions.js";
 import { type JobHandler, work, type WorkOptions } from "./workers/work.js";
 
@@ -123,44 +70,8 @@ export class OncewireClient {
    * @internal
    */
   readonly [Symbol.toStringTag] = "OncewireClient";
-  readonly #settings: Settings;
-  readonly #events = new Events();
-  readonly #reporter = new Reporter(this.#events);
-  readonly #journal: Journal;
-  readonly #connection: Connection;
-  readonly #session: Session;
-  readonly #renewal: Renewal;
-  readonly #urls: Urls;
-  readonly #requests: Requests;
-  readonly #tombstones: Tombstones;
-  readonly #inbox: Inbox;
-  readonly #groups: Groups;
-  readonly #joinRetries: JoinRetries;
-  readonly #watchers: Watchers;
-  readonly #streams: Streams;
-  readonly #subscriptions: Subscriptions;
-  readonly #router: Router;
-  /** Resolves when the store has been read. */
-  #restored: Promise<unknown> | undefined;
-  /**
-   * Resolves when the first session has a socket, to whether it was resumed.
-   */
-  readonly #started = deferred<boolean>();
-  #hasStarted = false;
-  #stopped: Promise<void> | undefined;
-  /** True once a stopping client has no more use for its socket. */
-  #isOver = false;
-  /** Set if `getUrl` has stopped the client. */
-  #denial: AccessDeniedError | undefined;
-  #userId: string | undefined;
-  /** Set until the application has been told of a new session. */
-  #greeting: Api.JoinResult | undefined;
-  /**
-   * Counts the sockets that have ended, so that a late callback can tell
-   * whether its socket is still the current one.
-   */
-  #socketCount = 0;
-  #isAttached = false;
+  readonly #lifecycle: Lifecycle;
+  readonly #parts: Parts;
 
   /**
    * Creates a client, which does not connect until you call {@link start}.
@@ -168,58 +79,13 @@ export class OncewireClient {
    * @throws `TypeError` if an option is invalid.
    */
   constructor(options: Api.ClientOptions) {
-    const settings = settingsOf(options);
-    const onError = (error: Error) => this.#events.emit("error", error);
-    const journal = new Journal(settings.store, onError);
-    this.#settings = settings;
-    this.#journal = journal;
-    this.#connection = this.#newConnection();
-    this.#session = new Session(journal, this.#connection, settings.protocol);
-    this.#renewal = this.#newRenewal();
-    this.#urls = this.#newUrls();
-    this.#requests = new Requests(
-      journal,
-      {
-        send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
-        measure: (frame) => byteLength(this.#session.codec.encode(frame)),
-        messageBytesMax: () => this.#session.messageBytesMax,
-        intercept: (request, response) =>
-          this.#joinRetries.intercept(request, response),
-        onOutcome: (request, response) => this.#onOutcome(request, response),
-      },
-      settings.maxOutstanding,
-    );
-    this.#tombstones = new Tombstones(this.#session, this.#requests);
-    this.#inbox = new Inbox(journal, {
-      acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
-      onBacklog: (backlog) => this.#events.emit("backlog", backlog),
-      clientId: () => this.#session.clientId,
-      onSkipped: (places) => this.#groups.skipTo(places),
-      onDropped: () => this.#groups.onMessagesDropped(),
-    });
-    this.#groups = this.#newGroups();
-    this.#joinRetries = new JoinRetries(
-      this.#requests,
-      this.#groups,
-      this.#renewal,
-    );
-    this.#watchers = new Watchers(this.#groups);
-    this.#streams = new Streams(journal, this.#requests, (frame) =>
-      this.#sendOnce(frame),
-    );
-    this.#subscriptions = new Subscriptions(journal, this.#requests, onError);
-    this.#router = new Router({
-      requests: this.#requests,
-      inbox: this.#inbox,
-      groups: this.#groups,
-      streams: this.#streams,
-      subscriptions: this.#subscriptions,
-    });
+    this.#lifecycle = new Lifecycle(settingsOf(options));
+    this.#parts = this.#lifecycle.parts;
   }
 
   /** The state of the connection. The event `status` reports each change. */
   get status(): Api.Status {
-    return this.#reporter.status;
+    return this.#parts.reporter.status;
   }
 
   /**
@@ -227,7 +93,7 @@ export class OncewireClient {
    * is `undefined` while the client has no session.
    */
   get connectionId(): string | undefined {
-    return this.#session.current?.connectionId;
+    return this.#parts.session.current?.connectionId;
   }
 
   /**
@@ -236,7 +102,7 @@ export class OncewireClient {
    * anonymous client.
    */
   get userId(): string | undefined {
-    return this.#userId;
+    return this.#lifecycle.userId;
   }
 
   /**
@@ -244,7 +110,7 @@ export class OncewireClient {
    * final answer yet.
    */
   get outstanding(): number {
-    return this.#requests.outstanding.length;
+    return this.#parts.requests.outstanding.length;
   }
 
   /**
@@ -268,7 +134,7 @@ export class OncewireClient {
     name: Name,
     listener: (event: Api.ClientEvents[Name]) => void,
   ): () => void {
-    return this.#events.on(name, listener);
+    return this.#parts.events.on(name, listener);
   }
 
   /**
@@ -297,30 +163,8 @@ export class OncewireClient {
    * console.log(resumed ? "resumed the stored session" : "new session");
    * ```
    */
-  async start(): Promise<Api.StartResult> {
-    if (this.#restored || this.#stopped) {
-      throw new ClosedError("a client can be started only once");
-    }
-    try {
-      const restoring = this.#restore();
-      this.#restored = restoring.catch(ignore);
-      this.#reporter.setStatus("connecting");
-      this.#renewal.start();
-      if (isPage()) this.#allowUnread();
-      globalThis.addEventListener?.("pagehide", this.#onPageHide, true);
-      const { state, pending, streams } = await restoring;
-      if (!this.#stopped) this.#connection.start();
-      const resumed = await this.#started.promise;
-      return {
-        resumed,
-        state,
-        pending,
-        streams: streams.filter(({ id }) => this.#streams.isOpen(id)),
-      };
-    } catch (error) {
-      await this.suspend().catch(ignore);
-      throw error;
-    }
+  start(): Promise<Api.StartResult> {
+    return this.#lifecycle.start();
   }
 
   /**
@@ -335,7 +179,7 @@ export class OncewireClient {
    * ```
    */
   suspend(options: Api.CloseOptions = {}): Promise<void> {
-    return this.#stopAfterJobs(true, options);
+    return this.#lifecycle.stopAfterJobs(true, options);
   }
 
   /**
@@ -360,7 +204,32 @@ export class OncewireClient {
    * ```
    */
   close(options: Api.CloseOptions = {}): Promise<void> {
-    return this.#stopAfterJobs(false, options);
+    return this.#lifecycle.stopAfterJobs(false, options);
+  }
+
+  /**
+   * Calls `getUrl`, and resolves when the gateway has applied the new token. Use
+   * it after your server has changed the user's permissions. While the client is
+   * offline, the call waits. Calls at the same time share one token.
+   *
+   * A failed refresh is tried once more after a second. Then the call rejects
+   * with one of these errors, or with the error of `getUrl`:
+   *
+   * - {@link HandshakeError} if the gateway refuses the token.
+   * - `TypeError` if `getUrl` returns no new token, as with a fixed URL.
+   * - {@link AccessDeniedError} or {@link ClosedError}, at once, if the client
+   *   stops or is not running.
+   *
+   * @example
+   * ```ts
+   * await fetch("/api/tickets/7/open", { method: "POST" });
+   * await client.refreshToken();
+   * await client.publish("ticket.7", { text: "How can I help?" });
+   * ```
+   */
+  async refreshToken(): Promise<void> {
+    this.#lifecycle.checkRunning();
+    await this.#parts.refreshes.request();
   }
 
   /**
@@ -389,15 +258,16 @@ export class OncewireClient {
    */
   group<Json = any>(name: string, options: JoinOptions = {}): Group<Json> {
     checkOptions(options, ["rewind", "metadata"]);
-    if (this.#settings.acknowledge === "processed") {
+    if (this.#parts.settings.acknowledge === "processed") {
       throw new TypeError(
         'with acknowledge: "processed", use join() and messages()',
       );
     }
-    this.#allowUnread();
-    if (this.#groups.hasHandles(name)) this.#reporter.onGroupOpenedAgain(name);
-    return openGroup(this.#groups, name, options, (frame, gaps) =>
-      this.#router.toGroupMessage(frame, gaps),
+    this.#parts.allowUnread();
+    const { groups, reporter, router } = this.#parts;
+    if (groups.hasHandles(name)) reporter.onGroupOpenedAgain(name);
+    return openGroup(groups, name, options, (frame, gaps) =>
+      router.toGroupMessage(frame, gaps),
     );
   }
 
@@ -425,10 +295,10 @@ export class OncewireClient {
     options: JoinOptions = {},
   ): Promise<Api.JoinResult> {
     checkOptions(options, ["rewind", "metadata"]);
-    checkRewind(options.rewind, this.#settings.acknowledge);
-    this.#checkRunning();
+    checkRewind(options.rewind, this.#parts.settings.acknowledge);
+    this.#lifecycle.checkRunning();
     const { position, rewound, rewoundAfter, complete } =
-      await this.#groups.join(group, options);
+      await this.#parts.groups.join(group, options);
     return { position, rewound, rewoundAfter, complete };
   }
 
@@ -445,8 +315,8 @@ export class OncewireClient {
    * ```
    */
   async leave(group: string): Promise<void> {
-    this.#checkRunning();
-    await this.#groups.leave(group);
+    this.#lifecycle.checkRunning();
+    await this.#parts.groups.leave(group);
   }
 
   /**
@@ -493,9 +363,11 @@ export class OncewireClient {
     data: Payload,
     options: Api.PublishOptions = {},
   ): Promise<Api.PublishResult> {
-    this.#checkRunning();
+    this.#lifecycle.checkRunning();
     const request = publishRequest(group, data, options);
-    if (this.#requests.wouldWait(...request)) throw new OutstandingLimitError();
+    if (this.#parts.requests.wouldWait(...request)) {
+      throw new OutstandingLimitError();
+    }
     return publishResult(await this.#request(...request));
   }
 
@@ -515,7 +387,7 @@ export class OncewireClient {
    * ```
    */
   capacity(): Promise<void> {
-    return this.#requests.capacity();
+    return this.#parts.requests.capacity();
   }
 
   /**
@@ -551,10 +423,9 @@ export class OncewireClient {
    */
   messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
     // The store, which may have gaps of the previous client, is read by then.
-    this.#started.promise.then(
-      () => this.#groups.gaps.onMessagesCalled(),
-      ignore,
-    );
+    this.#lifecycle
+      .whenStarted()
+      .then(() => this.#parts.groups.gaps.onMessagesCalled(), ignore);
     return cancellable((signal) => this.#messages(signal));
   }
 
@@ -606,9 +477,9 @@ export class OncewireClient {
     options: Api.InvokeOptions = {},
   ): Promise<Api.InvokeResult<Json>> {
     checkOptions(options, ["id", "metadata", "signal", "state"]);
-    this.#checkRunning();
-    const sendOnce = (frame: Upstream) => this.#sendOnce(frame);
-    return invoke(this.#requests, sendOnce, { event, data, options });
+    this.#lifecycle.checkRunning();
+    const sendOnce = (frame: Upstream) => this.#lifecycle.sendOnce(frame);
+    return invoke(this.#parts.requests, sendOnce, { event, data, options });
   }
 
   /**
@@ -630,10 +501,15 @@ export class OncewireClient {
     options: Api.StateOption = {},
   ): Promise<Api.PublishResult> {
     checkOptions(options, ["state"]);
-    const { draft, transaction } = newDraft(this.#subscriptions);
+    const { draft, transaction } = newDraft(this.#parts.subscriptions);
     const building = build(transaction);
     if (isThenable(building)) await building;
-    return commit(draft, options.state, this.#inbox, this.#submit.bind(this));
+    return commit(
+      draft,
+      options.state,
+      this.#parts.inbox,
+      this.#submit.bind(this),
+    );
   }
 
   /**
@@ -660,7 +536,7 @@ export class OncewireClient {
     source: StreamSource,
     options: Api.StreamOptions = {},
   ): Promise<boolean> {
-    const lease = options.job && this.#subscriptions.leaseOf(options.job);
+    const lease = options.job && this.#parts.subscriptions.leaseOf(options.job);
     return pump(this, group, source, options, lease);
   }
 
@@ -684,8 +560,8 @@ export class OncewireClient {
     options: Api.StreamOptions = {},
   ): Promise<StreamWriter> {
     checkOptions(options, ["id", "idleTimeoutMs", "job", ...MESSAGE_OPTIONS]);
-    this.#checkRunning();
-    await this.#restored;
+    this.#lifecycle.checkRunning();
+    await this.#lifecycle.whenRestored();
     const {
       id = defaultStreamId(options.job),
       idleTimeoutMs,
@@ -695,9 +571,9 @@ export class OncewireClient {
       job,
       state,
     } = options;
-    const lease = job && this.#subscriptions.leaseOf(job);
+    const lease = job && this.#parts.subscriptions.leaseOf(job);
     const stream = { streamId: id, idleTimeoutMs, ...lease?.names };
-    const opening = this.#streams.open(
+    const opening = this.#parts.streams.open(
       {
         type: "sendToGroup",
         group,
@@ -738,11 +614,10 @@ export class OncewireClient {
     group: string,
     onChange?: (presence: Presence) => void,
   ): Promise<Presence> {
-    if (this.#denial) throw this.#denial;
-    if (this.#stopped) throw new ClosedError("the client has stopped");
-    this.#allowUnread();
-    return this.#watchers.watch(`${group}!presence`, (presence) =>
-      this.#events.call(() => onChange?.(presence)),
+    this.#lifecycle.checkNotStopped();
+    this.#parts.allowUnread();
+    return this.#parts.watchers.watch(`${group}!presence`, (presence) =>
+      this.#parts.events.call(() => onChange?.(presence)),
     );
   }
 
@@ -770,9 +645,9 @@ export class OncewireClient {
     handler: JobHandler<Json>,
     options: WorkOptions = {},
   ): Promise<void> {
-    this.#checkRunning();
-    this.#allowUnread();
-    await work(this.#subscriptions, name, handler, options);
+    this.#lifecycle.checkRunning();
+    this.#parts.allowUnread();
+    await work(this.#parts.subscriptions, name, handler, options);
   }
 
   /**
@@ -797,44 +672,21 @@ export class OncewireClient {
     options: SubscribeOptions = {},
   ): Subscription<Json> {
     checkOptions(options, ["credit", "renewForSeconds", "worker"]);
-    this.#checkRunning();
-    this.#allowUnread();
-    return subscriptionOf(this.#subscriptions.addWorker(name, options));
-  }
-
-  /**
-   * An application that acknowledges messages itself has declared that it reads
-   * them.
-   */
-  #allowUnread(): void {
-    if (this.#settings.acknowledge === "received") this.#inbox.allowUnread();
+    this.#lifecycle.checkRunning();
+    this.#parts.allowUnread();
+    return subscriptionOf(this.#parts.subscriptions.addWorker(name, options));
   }
 
   async *#messages(signal: AbortSignal): AsyncGenerator<Message, void> {
-    const { acknowledge, acknowledgesLate } = this.#settings;
-    const messages = this.#inbox.read(signal, acknowledgesLate);
+    const { acknowledge, acknowledgesLate } = this.#parts.settings;
+    const messages = this.#parts.inbox.read(signal, acknowledgesLate);
     const acknowledgesNow = acknowledge === "received" && !acknowledgesLate;
     for await (const message of messages) {
       if (acknowledgesNow) void message.processed();
       yield message;
     }
-    if (this.#denial && !signal.aborted) throw this.#denial;
-  }
-
-  /**
-   * Whether a new session continues the groups of the lost one. If `start` finds
-   * it lost, only a consumer does. Others report gaps, and join as at the first start.
-   */
-  get #continuesGroups(): boolean {
-    return this.#hasStarted || this.#settings.acknowledge === "processed";
-  }
-
-  #checkRunning(): void {
-    if (!this.#restored) {
-      throw new ClosedError("the client has not been started");
-    }
-    if (this.#denial) throw this.#denial;
-    if (this.#stopped) throw new ClosedError("the client has stopped");
+    const { denial } = this.#lifecycle;
+    if (denial && !signal.aborted) throw denial;
   }
 
   #request(frame: Upstream, options?: SubmitOptions): Promise<Response> {
@@ -842,409 +694,8 @@ export class OncewireClient {
   }
 
   #submit(frame: Upstream, options?: SubmitOptions): Request {
-    this.#checkRunning();
-    return this.#requests.submit(frame, options);
-  }
-
-  /** Sends a frame that is not worth repeating. */
-  #sendOnce(frame: Upstream): void {
-    if (this.#isAttached) this.#connection.send(frame);
-  }
-
-  #acknowledge(sequenceId: number): void {
-    if (sequenceId > 0) this.#sendOnce({ type: "sequenceAck", sequenceId });
-  }
-
-  async #restore(): Promise<Omit<Api.StartResult, "resumed">> {
-    const content = await this.#journal.open();
-    const stored = await this.#session.keepIfOwn(content, () =>
-      this.#firstUrl(),
-    );
-    // It is read only now, because until the store was locked, another process
-    // could have advanced it.
-    const watermark = await this.#settings.watermark?.();
-    // An invalid one must throw before anything has changed.
-    if (watermark) parseWatermark(watermark);
-
-    const url = this.#urls.latest;
-    this.#session.restore(stored, url);
-    if (url) this.#renewal.offer(url);
-    const hasSession = this.#session.current !== undefined;
-    this.#inbox.restore(stored, hasSession);
-    const restored = this.#requests.restore(stored, hasSession);
-    const streams = this.#streams.restore(stored, restored);
-    // A page that reloads has lost what its handles had read, and loads it anew.
-    if (this.#settings.store.isOnDisk) this.#groups.noteEndedHandles(stored);
-    this.#groups.restore(stored, restored);
-    this.#subscriptions.restore(stored);
-    if (watermark) this.#takeWatermark(watermark);
-    if (this.#session.current) this.#groups.onRestored(stored);
-    else this.#groups.onSessionLost(false);
-    this.#journal.set(ORPHANS_KEY, undefined);
-
-    for (const { input, result } of restored) {
-      // Its outcome tells whether its input must be given out again.
-      if (input) this.#router.holdUntil(result.promise);
-    }
-    const pending = restored.map(({ frame, result }) => {
-      const outcome = result.promise.then((response) => ({
-        ...publishResult(response),
-        ...invokeResult(response),
-      }));
-      return {
-        ...toRequestInfo(frame),
-        result: optional(outcome),
-      };
-    });
-    return { state: stored.get(STATE_KEY), pending, streams };
-  }
-
-  #onOutcome(request: Request, response: Response): void {
-    this.#router.onOutcome(request, response);
-    if (this.#settings.acknowledge !== "processed") return;
-    // The store must know that a stored join's rewind has counted before any of it
-    // is committed.
-    if (response.rewound && !request.isRejoin) {
-      this.#router.holdUntil(this.#journal.flush());
-    }
-  }
-
-  #takeWatermark(watermark: string): void {
-    if (parseWatermark(watermark).clientId === this.#session.clientId) {
-      return this.#inbox.onCommitted(watermark);
-    }
-    if (!this.#groups.noteForeignWatermark(watermark)) return;
-    // This store's session and places would repeat what the other has processed.
-    void this.#session.end();
-    this.#onSessionLost("the watermark is from another store");
-    this.#session.forget();
-    this.#groups.clear();
-    this.#groups.gaps.onDirectLost();
-  }
-
-  /** Rejects as `start` does if the URL is invalid. */
-  async #firstUrl(): Promise<ClientUrl | undefined> {
-    try {
-      if (!this.#stopped) await this.#urls.prefetch(this.#started.promise);
-    } catch (error) {
-      // A client that is stopping gives out nothing, and still has to end the
-      // session or keep it.
-      if (!this.#stopped) throw error;
-    }
-    return this.#urls.latest;
-  }
-
-  #stopAfterJobs(keep: boolean, options: Api.CloseOptions): Promise<void> {
-    checkOptions(options, ["graceSeconds"]);
-    const { graceSeconds } = options;
-    if (graceSeconds !== undefined) checkGrace(graceSeconds);
-    else if (isPage()) return this.#stop(keep);
-    const finished = this.#subscriptions.finishJobs(keep, graceSeconds);
-    if (!finished) return this.#stop(keep);
-    return finished.then(() => {
-      const running = this.#subscriptions.runningHandlers;
-      if (!running) return this.#stop(keep);
-      // The caller may be that handler, or may be about to exit.
-      running.then(() => this.#stop(keep)).catch(ignore);
-    });
-  }
-
-  #stop(isSuspend: boolean): Promise<void> {
-    if (this.#stopped) return this.#stopped;
-    const error = this.#denial ?? new ClosedError("the client has stopped");
-    const ready = deferred();
-    const closed = this.#journal.closeAfter(ready.promise);
-    const stopped = deferred();
-    this.#stopped = stopped.promise;
-    this.#started.reject(error);
-    this.#urls.stop(error);
-    globalThis.removeEventListener?.("pagehide", this.#onPageHide, true);
-    const stop = async () => {
-      // While the store is being read, its content is not known. Without jobs,
-      // all happens at once, since a page may be unloading.
-      if (!this.#hasStarted) await this.#restored;
-      const { isStoreGiven } = this.#settings;
-      const keep = isSuspend || (isStoreGiven && this.#requests.mustBeKept);
-      const canAbandon =
-        !keep && this.#isAttached && this.#subscriptions.isWorking;
-      if (canAbandon) {
-        await within(
-          this.#settings.responseTimeoutMs,
-          this.#subscriptions.giveAllBack(error),
-        );
-      }
-      const disconnected = this.#disconnect(keep);
-      this.#inbox.close(keep);
-      this.#subscriptions.close(error);
-      this.#requests.close(error, keep);
-      this.#streams.closeAll(error, keep);
-      this.#groups.close(keep, this.#denial);
-      if (!keep) this.#session.forget();
-      ready.resolve();
-      await disconnected;
-      await closed;
-    };
-    stop().then(stopped.resolve, stopped.reject);
-    this.#reporter.setStatus("closed");
-    return stopped.promise;
-  }
-
-  async #disconnect(keep: boolean): Promise<void> {
-    const hasSocket = this.#isAttached && !this.#connection.isSwapping;
-    const ended = keep || hasSocket ? undefined : this.#session.end();
-    this.#renewal.stop();
-    this.#acknowledge(this.#inbox.storedId);
-    this.#isOver = true;
-    this.#router.detach();
-    this.#isAttached = false;
-    await Promise.all([
-      this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL),
-      ended,
-    ]);
-  }
-
-  /**
-   * Nobody can resume a session whose store ends with the page, and it would
-   * stay in its groups until it expires. The application's listeners may still
-   * publish, so the client hangs up in a last listener of the page's last event.
-   */
-  readonly #onPageHide = (): void => {
-    if (!this.#settings.store.isVolatile) return;
-    const isShown = globalThis.document?.visibilityState === "visible";
-    const lastEvent = isShown ? "visibilitychange" : "pagehide";
-    const hangUp = () => this.#connection.hangUp();
-    globalThis.addEventListener(lastEvent, hangUp, { once: true });
-  };
-
-  #onFrame(frame: Downstream, bytes: number): void {
-    const repeat = frame.type === "message" && this.#inbox.isRedelivery(frame);
-    const shown =
-      "reconnectionToken" in frame
-        ? { ...frame, reconnectionToken: "" }
-        : frame;
-    this.#events.emit("frame", { direction: "received", frame: shown, repeat });
-    if (this.#isOver) return;
-    this.#router.onFrame(frame, bytes);
-    if (frame.type !== "system") return;
-    if (frame.event === "connected") this.#onConnected(frame);
-    if (frame.event === "renewed") this.#renewal.onRenewed(frame);
-    if (
-      frame.event === "removed" &&
-      this.#groups.isNewRemoval(frame.revision)
-    ) {
-      for (const group of frame.groups) this.#renewal.setMember(group, false);
-    }
-  }
-
-  #onConnected(frame: ConnectedFrame): void {
-    // A resumed session that publishes streams is greeted again.
-    if (this.#session.current) return;
-    const { position, rewound, complete } = frame;
-    const url = this.#urls.onOpened();
-    if (this.#session.changesUser(frame, url)) {
-      const error = new SessionLostError();
-      this.#groups.disown(error);
-      this.#requests.disown(error);
-      this.#streams.closeAll(error);
-    }
-    if (!this.#session.canTakeOver) this.#tombstones.giveUp();
-    this.#session.begin(frame, url, this.#tombstones.coversAny);
-    this.#requests.onSession();
-    this.#inbox.onSession();
-    // A watermark must name a session that the store knows.
-    this.#router.holdUntil(this.#journal.flush());
-    if (!this.#continuesGroups) this.#groups.startOver();
-    this.#groups.onNewSession(frame);
-    this.#greeting = { position, rewound, complete };
-    this.#renewal.onSession(url);
-    this.#attach();
-  }
-
-  /**
-   * Starts using a socket that has the session. A request may be sent only in a
-   * session that a restart would resume.
-   */
-  #attach(): void {
-    const { current, writing } = this.#session;
-    if (writing) {
-      const socketCount = this.#socketCount;
-      writing.then(() => {
-        if (socketCount === this.#socketCount) this.#attach();
-      }, ignore);
-      return;
-    }
-    if (this.#isOver || !current) return;
-    const { connectionId, userId } = current;
-    this.#userId = userId;
-    const event = {
-      ...this.#greeting,
-      connectionId,
-      userId,
-      resumed: !this.#greeting,
-    };
-    this.#greeting = undefined;
-    this.#isAttached = true;
-    this.#hasStarted = true;
-    this.#started.resolve(event.resumed);
-    this.#tombstones.onAttached();
-    this.#subscriptions.attach();
-    this.#reporter.onConnected(event);
-    this.#groups.onAttached();
-    this.#acknowledge(this.#inbox.storedId);
-    void this.#startSending();
-  }
-
-  async #startSending(): Promise<void> {
-    const socketCount = this.#socketCount;
-    const isCurrent = () => socketCount === this.#socketCount && !this.#isOver;
-    if (this.#session.current?.predecessors.length) {
-      await this.#session.forgetPredecessors(isCurrent);
-      if (!isCurrent()) return;
-    }
-    this.#requests.attach();
-    this.#streams.attach();
-  }
-
-  #onSocketEnd(end: SocketEnd): void {
-    this.#socketCount++;
-    this.#isAttached = false;
-    this.#router.detach();
-    this.#requests.detach();
-    this.#tombstones.onSocketEnd(end);
-    this.#subscriptions.detach(!end.isDropped);
-    this.#renewal.onEnd(end);
-    this.#reporter.onEnd(end);
-    if (this.#stopped) return;
-    const { code, reason, status } = end;
-    if (code === CLOSE_TOKEN_REFUSED) this.#groups.onTokenRefused();
-    if (code === CLOSE_SESSION_ENDED && !this.#tombstones.mustAsk(end)) {
-      this.#onSessionLost(reason, end.tombstone);
-    }
-    if (isRefusal(status) && this.#urls.isRefusalFinal) {
-      this.#onRefused(new HandshakeError(status, reason));
-    } else {
-      this.#reporter.warnOfFailure(end);
-    }
-  }
-
-  /** Tells the application of a failure that more attempts may not mend. */
-  #onRefused(error: HandshakeError): void {
-    if (this.#hasStarted || isPage()) this.#events.emit("error", error);
-    else this.#started.reject(error);
-  }
-
-  #onUrlError(error: Error): void {
-    if (this.#stopped) return;
-    if (error instanceof AccessDeniedError) {
-      this.#denial = error;
-      this.#stop(false).catch(ignore);
-      // Otherwise `start` rejects with it.
-      if (!this.#hasStarted) return;
-    }
-    this.#events.emit("error", error);
-  }
-
-  /** Ends the session, because somebody else has signed in. */
-  #onForeignUrl(): void {
-    if (this.#stopped) return;
-    const reason = "getUrl has returned a URL for another hub or user";
-    void this.#session.end();
-    this.#connection.restart(reason);
-    this.#onSessionLost(reason);
-  }
-
-  #onSessionLost(reason: string, tombstone?: Tombstone): void {
-    const { connectionId } = this;
-    if (connectionId === undefined) return;
-    this.#session.lose();
-    this.#renewal.onSessionLost();
-    this.#tombstones.onSessionLost(tombstone);
-    const failed = this.#requests.onSessionLost();
-    const unknown = failed.map(({ frame }) => toRequestInfo(frame));
-    const inputs = failed.flatMap(({ input }) => input ?? []);
-    // An input that came again could have its effect twice.
-    for (const { watermark } of inputs) this.#inbox.onCommitted(watermark);
-    const dropped = this.#inbox.onSessionLost();
-    const groups = this.#groups.names;
-    for (const { group } of inputs) {
-      if (group !== undefined) this.#groups.onInputUnknown(group);
-    }
-    this.#groups.onSessionLost(dropped > 0);
-    this.#streams.closeAll(new SessionLostError());
-    this.#watchers.onSessionLost();
-    // The store is written only after this function, so a crash can repeat the
-    // event but can't suppress it.
-    this.#events.emit("sessionLost", {
-      connectionId,
-      reason,
-      unknown,
-      groups,
-      dropped,
-    });
-  }
-
-  #newConnection(): Connection {
-    const owner: ConnectionOwner = {
-      target: (failures) => this.#urls.target(failures),
-      onResumed: () => this.#attach(),
-      onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
-      onSent: (frame, repeat) =>
-        this.#events.emit("frame", { direction: "sent", frame, repeat }),
-      onEnd: (end) => this.#onSocketEnd(end),
-      onSwapFailed: (end) => this.#renewal.onSwapFailed(end),
-      onError: (error) => this.#onUrlError(error),
-      ageRequests: () => this.#requests.age(),
-      isRepeating: () => this.#requests.isRepeating,
-      largestBytes: () => this.#requests.largestBytes,
-    };
-    return new Connection(owner, this.#settings.responseTimeoutMs);
-  }
-
-  #newGroups(): Groups {
-    const isConsumer = this.#settings.acknowledge === "processed";
-    const owner: GroupsOwner = {
-      onMessage: (frame, _, gaps) =>
-        this.#inbox.push(this.#router.toGroupMessage(frame, gaps)),
-      onGap: (gap, isShown) => {
-        // A watermark must not pass a gap that the store does not know.
-        if (isConsumer) this.#router.holdUntil(this.#journal.flush());
-        return this.#reporter.onGap(gap, isShown);
-      },
-    };
-    return new Groups(
-      this.#journal,
-      this.#requests,
-      this.#inbox,
-      owner,
-      isConsumer,
-    );
-  }
-
-  #newRenewal(): Renewal {
-    return new Renewal({
-      askForUrl: () => this.#urls.ask(),
-      swap: () => this.#connection.swap(),
-      nextRequestId: () => this.#requests.nextId,
-      onRenewed: (url, frame) => {
-        const { groups = [], removals } = frame;
-        this.#session.claim(url);
-        const hasLostRights = this.#session.noteRemovals(removals);
-        this.#groups.onRenewed(frame, hasLostRights);
-        this.#events.emit("renewed", { groups });
-        this.#groups.reportGaps();
-      },
-      onRefused: (reason) => this.#onRefused(new HandshakeError(401, reason)),
-      onError: (error) => this.#onUrlError(error),
-    });
-  }
-
-  #newUrls(): Urls {
-    return new Urls(this.#settings, this.#session, this.#renewal, {
-      sequenceIds: () => this.#inbox,
-      onInvalid: (error) => this.#started.reject(error),
-      onForeign: () => this.#onForeignUrl(),
-      onError: (error) => this.#onUrlError(error),
-    });
+    this.#lifecycle.checkRunning();
+    return this.#parts.requests.submit(frame, options);
   }
 }
 

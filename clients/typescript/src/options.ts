@@ -128,7 +128,8 @@ export interface PublishOptions extends MessageOptions, StateOption {
    * location on a map. For each group, the client then sends one such value at
    * a time, and keeps at most one more waiting. A newer value replaces the
    * waiting one. If a value is replaced or expires, its call resolves with
-   * `dropped: true`.
+   * `dropped: true`. The gateway replaces this session's earlier value too,
+   * for each member that has not acknowledged it.
    *
    * If a session is lost, and the gateway has no record of what that session
    * executed, the client sends the newest value again. That value may then
@@ -455,6 +456,9 @@ export interface ClientEvents {
    * - A job has lost its lease because of a blocked event loop or a slow
    *   network.
    * - A job's handler is still running after its lease has ended.
+   * - A URL of more than 8 KiB keeps failing to connect.
+   * - The client takes no more messages for now, because 60,000 messages or
+   *   64 MiB are unprocessed.
    *
    * Without a listener, the client logs the error to the console. An error that
    * repeats is logged only once, until the client next connects or refreshes

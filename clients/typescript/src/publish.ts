@@ -31,7 +31,7 @@ export function publishRequest(
   }
   const message = toPublish(group, data, options);
   return [
-    { type: "sendToGroup", ...message },
+    { type: "sendToGroup", ...message, latest: latest || undefined },
     {
       state,
       latestOf: latest ? group : undefined,

@@ -6,6 +6,8 @@ import type { Events } from "./events.js";
 import type { Gap } from "./groups/gaps.js";
 import { type SocketEnd, WOKEN } from "./link/connection.js";
 import type { ClientEvents, Status } from "./options.js";
+import type { Upstream } from "./wire/frames.js";
+import { frameToJson } from "./wire/json.js";
 import { NO_ROUTE } from "./wire/responses.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./wire/socket.js";
 
@@ -55,6 +57,13 @@ export class Reporter {
       this.#swapTimer ??= setTimeout(() => this.#report(end), SWAP_MS_MAX);
     }
     if (!this.#swapTimer || end.code === CLOSE_SESSION_ENDED) this.#report(end);
+  }
+
+  /** A listener gets plain data, which takes a conversion of its own. */
+  onSent(sent: Upstream, repeat: boolean): void {
+    if (!this.#events.hasListener("frame")) return;
+    const frame = JSON.parse(frameToJson(sent));
+    this.#events.emit("frame", { direction: "sent", frame, repeat });
   }
 
   /** With `isShown`, a hook or a watch has shown the gap. */

@@ -2,10 +2,11 @@
  * Passes the gateway's messages and responses to the parts of the client that
  * they concern.
  */
+import { Backpressure, type BackpressureOwner } from "./backpressure.js";
 import { ignore, sleep } from "./base/async.js";
 import { LONG_AGO, type Moment } from "./base/clock.js";
 import type { Groups, Removal } from "./groups/groups.js";
-import type { GroupMessage, Inbox } from "./groups/inbox.js";
+import type { Backlog, GroupMessage, Inbox } from "./groups/inbox.js";
 import { formatPosition } from "./groups/place.js";
 import type { Request } from "./requests/request.js";
 import type { Requests } from "./requests/requests.js";
@@ -18,6 +19,7 @@ import type {
   Response,
   Upstream,
 } from "./wire/frames.js";
+import { frameToJson } from "./wire/json.js";
 import type { Subscriptions } from "./workers/subscriptions.js";
 
 /** The requests that succeed only once their records have been read back. */
@@ -46,11 +48,10 @@ export interface Parts {
 
 export class Router {
   readonly #parts: Parts;
-  /**
-   * The messages from the first one that waits for a join's ack. They are
-   * unacknowledged, so the gateway's outbox limits them.
-   */
+  readonly #backpressure: Backpressure;
+  /** The messages from the first one that waits for a join's ack. */
   #waiting: (Arrival | Removal)[] = [];
+  #waitingBytes = 0;
   /** The number of promises for which all messages wait. */
   #holds = 0;
   /**
@@ -61,8 +62,16 @@ export class Router {
    */
   #loggedAfter = LONG_AGO;
 
-  constructor(parts: Parts) {
+  constructor(parts: Parts, owner: Omit<BackpressureOwner, "held">) {
     this.#parts = parts;
+    this.#backpressure = new Backpressure({
+      ...owner,
+      held: () => this.#held(),
+      onPause: (error) => {
+        parts.subscriptions.pause();
+        owner.onPause(error);
+      },
+    });
   }
 
   /** Ignores the frames that are about the session itself. */
@@ -70,9 +79,7 @@ export class Router {
     const { inbox, requests, streams, subscriptions } = this.#parts;
     switch (frame.type) {
       case "message":
-        if (!inbox.isRedelivery(frame)) {
-          this.#waiting.push({ frame, bytes, loggedAfter: this.#loggedAfter });
-        }
+        if (!inbox.isRedelivery(frame)) this.#admit(frame, bytes);
         return this.#routeWaiting();
       case "ack":
         requests.onAck(frame.ackId, frame);
@@ -126,7 +133,10 @@ export class Router {
 
   /** Drops the messages that wait. A resumed session sends them again. */
   detach(): void {
+    if (this.#backpressure.isPaused) this.#parts.groups.onMessagesOvertaken();
+    this.#backpressure.onSocketEnd();
     this.#waiting = [];
+    this.#waitingBytes = 0;
     this.#loggedAfter = LONG_AGO;
   }
 
@@ -141,18 +151,41 @@ export class Router {
     };
   }
 
+  #admit(frame: MessageFrame, bytes: number): void {
+    if (this.#backpressure.admit()) {
+      this.#waiting.push({ frame, bytes, loggedAfter: this.#loggedAfter });
+      this.#waitingBytes += bytes;
+    } else if (frame.delivery) {
+      this.#parts.subscriptions.onIgnored(frame.delivery);
+    }
+  }
+
+  #held(): Backlog {
+    const { inbox } = this.#parts;
+    // The loop may have ended since the last message.
+    if (this.#backpressure.isPaused) inbox.passUnread();
+    const { messages, bytes } = inbox.held;
+    return {
+      messages: messages + this.#waiting.length,
+      bytes: bytes + this.#waitingBytes,
+    };
+  }
+
   #routeWaiting(): void {
     const { groups, inbox } = this.#parts;
     while (this.#waiting[0] && this.#holds === 0) {
       const item = this.#waiting[0];
       if ("frame" in item && groups.awaitsAck(item.frame)) return;
       this.#waiting.shift();
+      if ("frame" in item) this.#waitingBytes -= item.bytes;
       if (!("frame" in item)) groups.onRemoved(item);
       else if (!inbox.isRedelivery(item.frame)) this.#onMessage(item);
     }
   }
 
   #onRemoved({ revision, groups }: RemovedFrame): void {
+    // It must follow the ignored messages, and the resume repeats it.
+    if (this.#backpressure.isPaused) return;
     if (!this.#parts.groups.isNewRemoval(revision)) return;
     const rejoined = new Set<string>();
     this.#waiting.push({ revision, groups: new Set(groups), rejoined });
@@ -179,7 +212,7 @@ export class Router {
       .filter((frame) => frame.type === "invoke" && frame.invocationId === id)
       .filter(({ phase }) => phase === "sent");
     const differs = ({ frame }: Request) =>
-      JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
+      frameToJson(frame) !== frameToJson(calls[0]!.frame);
     const isMismatch = response.error?.name === "PayloadMismatch";
     const call = (isMismatch ? calls.find(differs) : undefined) ?? calls[0];
     if (call) requests.finish(call, response);

@@ -8,7 +8,7 @@ import { promisify } from "node:util";
 
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import { installClient } from "./support/install.js";
 import { temporaryDirectory } from "./support/scene.js";
 

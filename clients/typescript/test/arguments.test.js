@@ -6,8 +6,8 @@ import { OncewireClient } from "oncewire-client";
 import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import * as hooks from "oncewire-client/react";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { callRest, fetchRest } from "../../../tests/support/js/service.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { callRest, fetchRest } from "../../../tests/tools/js/service.js";
 import {
   CONFIG,
   connect,
@@ -82,6 +82,7 @@ test("an unknown option is an error, and the call has no effect", async (t) => {
     ]),
     () => hooks.OncewireProvider({ user: null, getUrl() {}, ...typo }),
     () => hooks.useMessages("room", typo),
+    () => hooks.useGroup("room", typo),
     () => hooks.useStream("room", "a", typo),
     () => hooks.usePresence("room", typo),
     () => useOncewireChat({ id: "room", ...typo }),

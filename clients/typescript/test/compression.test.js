@@ -15,9 +15,9 @@ import {
   compressedBytes,
   CONFIG,
   prose,
-} from "../../../tests/support/js/compression.js";
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { startOurs } from "../../../tests/support/js/members.js";
+} from "../../../tests/tools/js/compression.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { startOurs } from "../../../tests/tools/js/members.js";
 import {
   collect,
   connect,

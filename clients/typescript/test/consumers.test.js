@@ -6,8 +6,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { fetchRest } from "../../../tests/support/js/service.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { fetchRest } from "../../../tests/tools/js/service.js";
 import { Relay } from "./support/relay.js";
 import {
   clientOf,

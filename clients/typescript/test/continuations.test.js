@@ -5,8 +5,8 @@ import { after, test } from "node:test";
 import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { Link } from "../../../tests/support/js/link.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { Link } from "../../../tests/tools/js/link.js";
 import { Relay } from "./support/relay.js";
 import {
   clientOf,

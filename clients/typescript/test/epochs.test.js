@@ -7,9 +7,9 @@ import { promisify } from "node:util";
 
 import { fileStore, SessionLostError } from "oncewire-client";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { binary } from "../../../tests/support/js/processes.js";
-import { callRest } from "../../../tests/support/js/service.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { binary } from "../../../tests/tools/js/processes.js";
+import { callRest } from "../../../tests/tools/js/service.js";
 import { Relay } from "./support/relay.js";
 import {
   clientOf,

@@ -6,7 +6,7 @@ import { after, test } from "node:test";
 import { fileStore, memoryStore, OncewireClient } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import { Relay } from "./support/relay.js";
 import {
   CONFIG,

@@ -8,8 +8,8 @@ import {
   Application,
   Gate,
   reply,
-} from "../../../tests/support/js/application.js";
-import { DEPLOYMENTS } from "../../../tests/support/js/deployment.js";
+} from "../../../tests/tools/js/application.js";
+import { DEPLOYMENTS } from "../../../tests/tools/js/deployment.js";
 import {
   clientOf,
   collect,

@@ -7,8 +7,8 @@ import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 import WebSocket from "ws";
 
-import { accept, Application } from "../../../tests/support/js/application.js";
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { accept, Application } from "../../../tests/tools/js/application.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import { Relay } from "./support/relay.js";
 import { collect, CONFIG, connect, until, within } from "./support/scene.js";
 import { watchTimeline } from "./support/timeline.js";

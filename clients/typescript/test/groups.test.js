@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { memoryStore, StreamReader } from "oncewire-client";
 import { WebSocket, WebSocketServer } from "ws";
 
-import { fetchRest } from "../../../tests/support/js/service.js";
+import { fetchRest } from "../../../tests/tools/js/service.js";
 import {
   clientOf,
   collect,

@@ -10,11 +10,11 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import {
   repositoryFile,
   startCommand,
-} from "../../../tests/support/js/processes.js";
+} from "../../../tests/tools/js/processes.js";
 import { Dice } from "../../../tests/conformance/world/dice.js";
 import { Relay } from "./support/relay.js";
 import {

@@ -4,7 +4,7 @@ import { after, describe, test } from "node:test";
 
 import { memoryStore } from "oncewire-client";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import {
   CONFIG,
   connect,

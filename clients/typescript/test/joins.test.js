@@ -5,7 +5,7 @@ import { after, describe, test } from "node:test";
 import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import { Relay } from "./support/relay.js";
 import { collect, CONFIG, connect, until, within } from "./support/scene.js";
 import { watchTimeline } from "./support/timeline.js";

@@ -5,8 +5,8 @@ import { test } from "node:test";
 
 import { memoryStore } from "oncewire-client";
 
-import { Link } from "../../../tests/support/js/link.js";
-import { sleep } from "../../../tests/support/js/waiting.js";
+import { Link } from "../../../tests/tools/js/link.js";
+import { sleep } from "../../../tests/tools/js/waiting.js";
 import {
   CONFIG,
   connect,

@@ -120,6 +120,7 @@ test("AlreadyUsed is an unknown outcome, and the request is never sent again", a
   for (const ackId of peer.ackIds()) peer.ack(ackId, "AlreadyUsed");
   for (const error of await Promise.all(calls)) {
     assert.equal(error.code, "AlreadyUsed");
+    assert.match(error.message, /5 minutes.*message_id_window_seconds/);
     const classes = [
       OutcomeUnknownError,
       ServerCopy,
@@ -716,3 +717,26 @@ test("an unread handle holds 30,000 messages, and never holds up the session", a
     name: "MessagesDroppedError",
   });
 });
+
+for (const cause of ["a slow loop", "a store that fails", "a late join ack"]) {
+  test(`behind ${cause}, the client holds 60,000 messages, and then resumes for the others`, async (t) => {
+    const store = failingStore();
+    const { client, peer } = await setUp(t, { store });
+    store.isFull = cause === "a store that fails";
+    if (cause !== "a slow loop") collect(client);
+    if (cause === "a late join ack") {
+      client.group("g", { rewind: 1 });
+      await until("the join", () => peer.ackIds().length === 1);
+    }
+    for (const id of numbers(60_002)) peer.deliver(id);
+    await until("the pause", () =>
+      client.events.error.some(({ message }) => message.includes("60,000")),
+    );
+
+    store.isFull = false;
+    if (cause === "a slow loop") collect(client);
+    if (cause === "a late join ack") await acceptJoin(peer);
+    await until("the resume", () => peer.urls.length === 2);
+    assert.equal(peer.urls[1].get("oncewire_received"), "60000");
+  });
+}

@@ -7,8 +7,8 @@ import { after, describe, test } from "node:test";
 import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { callRest } from "../../../tests/support/js/service.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { callRest } from "../../../tests/tools/js/service.js";
 import { dataIn, toArray } from "./support/hub.js";
 import { Relay } from "./support/relay.js";
 import {

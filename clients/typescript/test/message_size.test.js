@@ -4,7 +4,7 @@ import { after, test } from "node:test";
 
 import { memoryStore, OncewireClient } from "oncewire-client";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import {
   clientOf,
   collect,

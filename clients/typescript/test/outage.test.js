@@ -5,10 +5,10 @@ import { after, test } from "node:test";
 
 import { Hub } from "oncewire-client/server";
 
-import { Application } from "../../../tests/support/js/application.js";
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { Link } from "../../../tests/support/js/link.js";
-import { sleep } from "../../../tests/support/js/waiting.js";
+import { Application } from "../../../tests/tools/js/application.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { Link } from "../../../tests/tools/js/link.js";
+import { sleep } from "../../../tests/tools/js/waiting.js";
 import { stopClock } from "./support/clock.js";
 import { CONFIG, connect, IS_FULL_SIZE, until } from "./support/scene.js";
 

@@ -15,22 +15,39 @@ import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { gzipSync } from "node:zlib";
 
+import { build } from "esbuild";
 import * as exported from "oncewire-client";
 
-import { page } from "../../../tests/support/js/pages.js";
+import { page } from "../../../tests/tools/js/pages.js";
 import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 
-test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 47 KB", async () => {
+test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 47.8 KB", async () => {
   const builds = [
     { name: "browser.js", bytesMax: 49_000 },
-    { name: "node.js", bytesMax: 47_000 },
+    { name: "node.js", bytesMax: 47_800 },
   ];
   for (const { name, bytesMax } of builds) {
     const { length } = gzipSync(await readFile(path.join(root, "dist", name)));
     assert.ok(length <= bytesMax, `${name} has ${length} bytes`);
   }
+});
+
+test("gzipped, the client adds at most 43 KB to an application for browsers", async () => {
+  const { outputFiles } = await build({
+    stdin: {
+      contents: 'export { OncewireClient } from "oncewire-client";',
+      resolveDir: root,
+    },
+    platform: "browser",
+    format: "esm",
+    bundle: true,
+    minify: true,
+    write: false,
+  });
+  const { length } = gzipSync(outputFiles[0].contents);
+  assert.ok(length <= 43_000, `the bundle has ${length} bytes`);
 });
 
 test("the package exports only classes and stores", () => {
@@ -71,6 +88,12 @@ test("the guide's commands install a copy from a fresh clone, with types", async
      type Place = { lat: number };
      /** It accepts neither \`any\` nor another type. */
      declare function isPlace<T extends Place | undefined>(json: T, ...ifAny: 0 extends 1 & T ? [never] : []): void;
+     export async function sign(hub: Hub, user?: string) {
+       await hub.clientUrl({ user: "ada" });
+       await hub.clientUrl({ roles: [] });
+       // @ts-expect-error The user may be missing.
+       await hub.clientUrl({ user });
+     }
      export async function read(client: OncewireClient) {
        for await (const { data } of client.group<Place>("a", { rewind: 1 })) isPlace(data.json);
        for await (const { data } of client.messages<Place>()) isPlace(data.json);

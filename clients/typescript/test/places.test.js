@@ -4,8 +4,8 @@ import { after, describe, test } from "node:test";
 
 import { Hub } from "oncewire-client/server";
 
-import { accept, Application } from "../../../tests/support/js/application.js";
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { accept, Application } from "../../../tests/tools/js/application.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import { dataIn } from "./support/hub.js";
 import { Relay } from "./support/relay.js";
 import {

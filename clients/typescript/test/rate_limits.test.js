@@ -1,8 +1,8 @@
-/** A worker spends no allowance on renewals that can have no effect. */
+/** A rate limit slows a worker down, but costs it no lease. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { fetchRest } from "../../../tests/support/js/service.js";
+import { fetchRest } from "../../../tests/tools/js/service.js";
 import {
   connect,
   Deployment,
@@ -17,9 +17,9 @@ import {
 const renewalsOf = (client) =>
   client.frames("settle").filter(({ outcome }) => outcome === "renew");
 
-// A rate of 5 a second with leases of 30 s, at ten times the speed.
+// A rate of 5 a second with leases of 30 s, at five times the speed.
 test("rate limits", { concurrency: true }, async (t) => {
-  const toml = "messages_per_second = 50";
+  const toml = "messages_per_second = 25";
   const [gateway] = (await Deployment.start(t, 1, { toml })).gateways;
   const { create, rest, status } = subscriptionsOf(gateway);
 
@@ -32,28 +32,29 @@ test("rate limits", { concurrency: true }, async (t) => {
     }
   }
 
+  /** The completions of 250 jobs wait for 10 s, which is longer than a lease. */
   async function completeJobs(t, handler) {
-    const name = await create({ ackWaitSeconds: 3, deliveriesMax: 100 });
-    await addJobs(name, 4);
+    const name = await create({ ackWaitSeconds: 6, outstandingMax: 250 });
+    await addJobs(name, 7);
     const client = await connect(t, gateway);
-    void client.work(name, (job) => handler(client, job), { concurrency: 80 });
-    await until("all jobs", async () => (await status(name)).completed === 400);
-
-    const settled = new Set();
-    for (const { frame } of client.events.frame) {
-      for (const { outcome, delivery } of frame.settle ?? [frame]) {
-        if (outcome === "complete") settled.add(delivery);
-        if (outcome === "renew") assert.ok(!settled.has(delivery), delivery);
-      }
-    }
+    let retries = 0;
+    const work = (job) => {
+      retries += job.attempt - 1;
+      return handler(client, job);
+    };
+    void client.work(name, work, { concurrency: 250 });
+    await until("all jobs", async () => {
+      assert.equal(retries, 0);
+      return (await status(name)).completed === 700;
+    });
   }
 
   await Promise.all([
-    t.test("80 jobs at once renew no lease behind its settlement", (t) =>
+    t.test("jobs keep their leases while their completions wait", (t) =>
       completeJobs(t, () => {}),
     ),
 
-    t.test("80 jobs at once renew no lease behind its transaction", (t) =>
+    t.test("jobs keep their leases while their transactions wait", (t) =>
       completeJobs(t, (client, job) =>
         client.transaction((transaction) => transaction.complete(job)),
       ),

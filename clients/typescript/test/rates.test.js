@@ -1,8 +1,8 @@
-/** Under a rate limit, requests wait and sessions go on. `protocol/src/hub/tests/rate_waits.rs` tests the exact times. */
+/** Under a rate limit, requests wait and sessions go on. `core/src/hub/tests/rate_waits.rs` tests the exact times. */
 import assert from "node:assert/strict";
 import { after, describe, test } from "node:test";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import {
   CONFIG,
   connect,

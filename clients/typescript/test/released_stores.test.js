@@ -12,7 +12,7 @@ import { fileURLToPath } from "node:url";
 
 import { fileStore, sessionStore } from "oncewire-client";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import {
   clientOf,
   collect,
@@ -45,7 +45,7 @@ const UNSENT = [
 ];
 
 test("the stores of all clients are as the released commits wrote them", () => {
-  for (const release of ["4720bb16", "c832422b"]) {
+  for (const release of ["4720bb16", "c832422b", "1c5e807a"]) {
     assert.ok(RELEASES.includes(release), release);
   }
   const actual = [];

@@ -10,8 +10,8 @@ import {
   UnavailableError,
 } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { freePort } from "../../../tests/support/js/ports.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { freePort } from "../../../tests/tools/js/ports.js";
 import { dataIn, setUp, toArray } from "./support/hub.js";
 import {
   clientOf,
@@ -236,12 +236,13 @@ test("somebody else's success is no acknowledgement", async (t) => {
 
 test("the option cache is left out only where the runtime refuses it", async (t) => {
   const { gateway } = await setUp(t);
-  const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 0 });
+  const newHub = () =>
+    new Hub("chat", gateway.connectionString, { retrySeconds: 0 });
   const fetch = t.mock.method(globalThis, "fetch");
   const modes = () => fetch.mock.calls.map((call) => call.arguments[1].cache);
-  await hub.publish(ROOM, { json: 1 });
+  await newHub().publish(ROOM, { json: 1 });
 
-  // Like workerd with a compatibility date before 2024-11-11. tests/runtimes has the real one.
+  // Like workerd with a compatibility date before 2024-11-11. tests/clients/runtimes has the real one.
   const { Request } = globalThis;
   t.after(() => (globalThis.Request = Request));
   globalThis.Request = class extends Request {
@@ -250,6 +251,7 @@ test("the option cache is left out only where the runtime refuses it", async (t)
       super(url, options);
     }
   };
+  const hub = newHub();
   await hub.publish(ROOM, { json: 2 });
   assert.deepEqual(modes(), ["no-store", undefined]);
   assert.deepEqual(await dataIn(hub, ROOM), [1, 2]);
@@ -276,7 +278,7 @@ test("a certificate that is not trusted leaves no doubt", async (t) => {
 });
 
 test("in Bun, which repeats a DELETE by itself, a refused connection leaves that in doubt", async (t) => {
-  // tests/runtimes has the real one.
+  // tests/clients/runtimes has the real one.
   t.mock.method(globalThis, "fetch", async () => {
     throw Object.assign(new TypeError("refused"), { code: "ECONNREFUSED" });
   });
@@ -308,7 +310,7 @@ test("a response that never comes is not awaited for ever", async (t) => {
   });
   await assert.rejects(publishing, {
     name: "OutcomeUnknownError",
-    message: /no response in time/,
+    message: /no response in time.*5 minutes.*message_id_window_seconds/,
   });
   await until("the request", () => proxy.requests.length > 0);
   assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
@@ -508,6 +510,26 @@ test("subscriptions are managed although responses are lost", async (t) => {
   assert.equal((await hub.request("get", "/audit")).published, 102);
   await hub.deleteSubscription("jobs");
   await assert.rejects(hub.getSubscription("jobs"), { code: "NotFound" });
+});
+
+test("a purge with keys drops only those dead letters", async (t) => {
+  const { gateway, behindProxy } = await setUp(t);
+  const hub = behindProxy();
+  await hub.putSubscription("keyed", ["keyed"], { start: "new" });
+  await hub.transaction(messagesOf(numbers(2), "keyed"));
+  for await (const job of (await connect(t, gateway)).subscribe("keyed")) {
+    await job.deadLetter();
+    if (job.data.json === 2) break;
+  }
+  const dead = () => toArray(hub.subscriptionMessages("keyed", "dead"));
+  const [first, second] = await dead();
+  await assert.rejects(
+    hub.purge("keyed", "dead", { keys: undefined }),
+    TypeError,
+  );
+  assert.equal(await hub.purge("keyed", "dead", { keys: [] }), 0);
+  assert.equal(await hub.purge("keyed", "dead", { keys: [first.key] }), 1);
+  assert.deepEqual(await dead(), [second]);
 });
 
 test("a worker's start keeps a pause, and fails if it disagrees about the order", async (t) => {

@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { IS_FULL_SIZE } from "../../../tests/support/js/deployment.js";
-import { JsonClient } from "../../../tests/support/js/json_client.js";
+import { IS_FULL_SIZE } from "../../../tests/tools/js/deployment.js";
+import { JsonClient } from "../../../tests/tools/js/json_client.js";
 import { setUp } from "./support/hub.js";
 import { until } from "./support/scene.js";
 

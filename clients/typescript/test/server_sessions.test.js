@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { JsonClient } from "../../../tests/support/js/json_client.js";
+import { JsonClient } from "../../../tests/tools/js/json_client.js";
 import { dataIn, setUp } from "./support/hub.js";
 import { until } from "./support/scene.js";
 

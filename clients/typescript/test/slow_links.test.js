@@ -7,8 +7,8 @@ import { test } from "node:test";
 
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { Link } from "../../../tests/support/js/link.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { Link } from "../../../tests/tools/js/link.js";
 import {
   collect,
   CONFIG,

@@ -5,9 +5,9 @@ import { test } from "node:test";
 
 import { fileStore, memoryStore, SessionLostError } from "oncewire-client";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { ProxyProcess } from "../../../tests/support/js/proxy.js";
-import { fetchRest } from "../../../tests/support/js/service.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { ProxyProcess } from "../../../tests/tools/js/proxy.js";
+import { fetchRest } from "../../../tests/tools/js/service.js";
 import { Relay } from "./support/relay.js";
 import {
   clientOf,

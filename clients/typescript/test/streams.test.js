@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { memoryStore } from "oncewire-client";
 import { Hub, streamTexts } from "oncewire-client/server";
 
-import { fetchRest } from "../../../tests/support/js/service.js";
+import { fetchRest } from "../../../tests/tools/js/service.js";
 import {
   collect,
   CONFIG,

@@ -4,7 +4,7 @@ import path from "node:path";
 
 import { memoryStore, OutstandingLimitError } from "oncewire-client";
 
-import { callRest } from "../../../tests/support/js/service.js";
+import { callRest } from "../../../tests/tools/js/service.js";
 import {
   connect,
   DOWN,

@@ -5,7 +5,7 @@ import { after, describe, test } from "node:test";
 import { memoryStore, OncewireClient } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import { stopClock } from "./support/clock.js";
 import {
   clientOf,

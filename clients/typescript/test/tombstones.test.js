@@ -5,8 +5,8 @@ import { after, describe, test } from "node:test";
 import { memoryStore, RefusedError } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gate } from "../../../tests/support/js/application.js";
-import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Gate } from "../../../tests/tools/js/application.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
 import { Relay } from "./support/relay.js";
 import {
   collect,

@@ -4,8 +4,8 @@ import { after, test } from "node:test";
 
 import { OncewireClient } from "oncewire-client";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { Link } from "../../../tests/support/js/link.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { Link } from "../../../tests/tools/js/link.js";
 import { CONFIG, connect, until, urlOf, within } from "./support/scene.js";
 
 const gateway = await Gateway.start({ after }, { toml: CONFIG });

@@ -17,7 +17,7 @@ const file = (relative) => fileURLToPath(new URL(relative, import.meta.url));
 const WIRE = file("../src/wire");
 
 const requireFromHarness = createRequire(
-  file("../../../tests/support/js/package.json"),
+  file("../../../tests/tools/js/package.json"),
 );
 const protobuf = requireFromHarness("protobufjs");
 const proto = protobuf.loadSync(

@@ -61,8 +61,8 @@ export class RefusedError extends Error {
 
 /**
  * The request may or may not have taken effect. Repeat the request only if it
- * has a message id. The id prevents a duplicate within the gateway's
- * `message_id_window_seconds`, which is 300 by default.
+ * has a message id. The id prevents a duplicate only while the hub remembers
+ * it: by default for 5 minutes (the setting `message_id_window_seconds`).
  *
  * `OncewireClient` throws this error if the gateway answers `AlreadyUsed`. The
  * gateway has then executed a request with the same ack id (request number),
@@ -79,7 +79,7 @@ export class RefusedError extends Error {
  *   await publish();
  * } catch (error) {
  *   if (!(error instanceof OutcomeUnknownError)) throw error;
- *   await publish(); // The id prevents a duplicate.
+ *   await publish(); // For 5 minutes, the id prevents a duplicate.
  * }
  * ```
  */
@@ -100,8 +100,11 @@ export class OutcomeUnknownError extends Error {
   }
 
   /** @internal */
-  constructor(message?: string, options?: { cause?: unknown }) {
-    super(message, options);
+  constructor(problem: string, options?: { cause?: unknown }) {
+    super(
+      `${problem.replace(/\.$/, "")}. Send a message again only if it has an id, which the hub remembers for 5 minutes by default (message_id_window_seconds)`,
+      options,
+    );
     Object.defineProperty(this, UNKNOWN, { value: true });
   }
 }

@@ -10,6 +10,12 @@ const encoder = globalThis.TextEncoder && new TextEncoder();
 const decoder =
   globalThis.TextDecoder && new TextDecoder("utf-8", { ignoreBOM: true });
 
+/**
+ * Node.js has base64 for bytes here, and newer browsers in `Uint8Array`. The
+ * bare name would make some bundlers add a polyfill.
+ */
+const NodeBuffer = globalThis.Buffer as typeof Buffer | undefined;
+
 /** Half of a surrogate pair becomes U+FFFD. */
 export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
   if (encoder) return encoder.encode(text);
@@ -27,14 +33,21 @@ export function fromUtf8(bytes: Uint8Array): string {
 
 export function byteLength(encoded: string | Uint8Array): number {
   if (typeof encoded !== "string") return encoded.length;
-  return toUtf8(encoded).length;
+  return NodeBuffer?.byteLength(encoded) ?? toUtf8(encoded).length;
 }
 
-export function toBase64(bytes: Uint8Array): string {
-  return btoa(charactersOf(bytes));
+export function toBase64(bytes: Uint8Array & { toBase64?(): string }): string {
+  if (bytes.toBase64) return bytes.toBase64();
+  if (!NodeBuffer) return btoa(charactersOf(bytes));
+  const { buffer, byteOffset, length } = bytes;
+  return NodeBuffer.from(buffer, byteOffset, length).toString("base64");
 }
 
 export function fromBase64(text: string): Uint8Array {
+  const native = Uint8Array as { fromBase64?(text: string): Uint8Array };
+  if (native.fromBase64) return native.fromBase64(text);
+  // A `Buffer` may share its memory with others, and has other methods.
+  if (NodeBuffer) return new Uint8Array(NodeBuffer.from(text, "base64"));
   return bytesOf(atob(text));
 }
 
@@ -109,7 +122,9 @@ function charactersOf(bytes: Uint8Array): string {
   const chunk = 8_192;
   let characters = "";
   for (let start = 0; start < bytes.length; start += chunk) {
-    characters += String.fromCharCode(...bytes.subarray(start, start + chunk));
+    // Spreading the bytes would run their iterator, which is much slower.
+    const codes = bytes.subarray(start, start + chunk);
+    characters += Reflect.apply(String.fromCharCode, undefined, codes);
   }
   return characters;
 }

@@ -4,7 +4,10 @@
  */
 import type { Journal, Stored } from "../stores/journal.js";
 import type { ErrorDetail } from "../wire/frames.js";
-import type { Context, Membership } from "./membership.js";
+import type { Inbox } from "./inbox.js";
+import type { PendingGap } from "./pending_gap.js";
+import type { Reader } from "./reader.js";
+import type { Readers } from "./readers.js";
 
 const STORE_LOST_KEY = "storeLost";
 const BEGUN_KEY_PREFIX = "begun/";
@@ -75,9 +78,27 @@ export class Consumer {
   }
 }
 
+/** What a `ConsumedGroup` uses of its `Membership`. */
+interface Member {
+  readonly name: string;
+  readonly readers: Readers;
+  readonly gap: PendingGap;
+  isNamed: boolean;
+  get isLeaving(): boolean;
+  get isForMessages(): boolean;
+  openMessages(): Reader;
+  rejoinMessages(): void;
+}
+
+/** What it uses of the context that the memberships share. */
+interface Context {
+  readonly inbox: Inbox;
+  readonly consumer?: Consumer;
+}
+
 /** The consumer's side of one `Membership`. Other clients never bar a reader. */
 export class ConsumedGroup {
-  readonly #member: Membership;
+  readonly #member: Member;
   readonly #context: Context;
   /**
    * The session's last message before the consumer lost the group. The gateway
@@ -85,7 +106,7 @@ export class ConsumedGroup {
    */
   barredAfter: number | undefined;
 
-  constructor(member: Membership, context: Context) {
+  constructor(member: Member, context: Context) {
     this.#member = member;
     this.#context = context;
   }

@@ -81,7 +81,7 @@ export class Groups {
    * Such a message can be routed later, if it waits for the ack of a join.
    */
   readonly #leftAfter = new Map<string, { leave: Request; id: number }>();
-  /** See `onTokenRefused`. A group stays until the ack of a later join or leave. */
+  /** See `onMessagesOvertaken`. A group stays until the ack of a later join or leave. */
   readonly #overtaken = new Set<string>();
   /** The groups that the previous client's handles were reading, until a join's ack. */
   readonly #endedHandles = new Set<string>();
@@ -338,7 +338,7 @@ export class Groups {
   onLeft(name: string, leave: Request, receivedId: number): void {
     const storedId = this.#context.inbox.storedId;
     for (const [other, { id }] of this.#leftAfter) {
-      // `onTokenRefused` needs the leaves that can be in flight at once.
+      // `onMessagesOvertaken` needs the leaves that can be in flight at once.
       if (this.#leftAfter.size < OUTSTANDING_MAX) break;
       if (id <= storedId) this.#leftAfter.delete(other);
     }
@@ -347,11 +347,12 @@ export class Groups {
   }
 
   /**
-   * Only before such a close do acks overtake messages (R16). So unless a message
-   * has followed a leave's ack, the next socket may bring some from before it.
+   * The socket has ended, and its acks may have overtaken messages. That happens only
+   * before a close for a refused token (R16), and under `Backpressure`. So unless a
+   * message has followed a leave's ack, the next socket may bring some from before it.
    * A reader that gets one misses what was sent between the leave and its join.
    */
-  onTokenRefused(): void {
+  onMessagesOvertaken(): void {
     for (const [name, { id }] of this.#leftAfter) {
       if (id < this.#context.inbox.receivedId) continue;
       if (this.#overtaken.has(name)) continue;

@@ -241,6 +241,12 @@ export class Inbox {
     return this.#ids.received;
   }
 
+  /** The backlog, and the entries that wait for the store. */
+  get held(): Backlog {
+    const { messages, bytes } = this.#backlog;
+    return { messages: messages + this.#storing.length, bytes };
+  }
+
   /** Continues after the store's watermark. */
   restore(stored: Stored, hasSession: boolean): void {
     const last = stored.get<number>(SESSION_NUMBER_KEY) ?? 0;

@@ -4,13 +4,17 @@
  * a join or a leave that was undone before its ack.
  */
 import type { Renewal } from "../link/renewal.js";
-import { areOpposite, type Request } from "../requests/request.js";
+import { CHECK_INTERVAL_MS } from "../link/renewal_schedule.js";
+import { areOpposite, groupOf, type Request } from "../requests/request.js";
 import type { Requests } from "../requests/requests.js";
 import type { Response } from "../wire/frames.js";
 import type { Groups } from "./groups.js";
 
 /** A refusal stands after this many checks for new rights have failed. */
 const CHECKS_MAX = 3;
+
+/** Beyond this many refused groups, the oldest is forgotten. */
+const GROUPS_MAX = 1_000;
 
 export class JoinRetries {
   readonly #requests: Requests;
@@ -19,6 +23,11 @@ export class JoinRetries {
   /** The refusals that wait for a check. */
   readonly #held = new Map<Request, Response>();
   readonly #retried = new WeakSet<Request>();
+  /**
+   * When the last check for a group has ended, by `performance.now`, unless a
+   * join has succeeded since. The oldest is first.
+   */
+  readonly #checkedAt = new Map<string, number>();
 
   constructor(requests: Requests, groups: Groups, renewal: Renewal) {
     this.#requests = requests;
@@ -44,6 +53,7 @@ export class JoinRetries {
     const isJoin = frame.type === "joinGroup";
     if (!response.error && !response.duplicate) {
       this.#renewal.setMember(frame.group, isJoin);
+      if (isJoin) this.#checkedAt.delete(frame.group);
     }
     if (this.#oppositesAfter(request).length > 0) return false;
     // It took effect on an earlier socket. A renewal has undone it since, or the
@@ -69,11 +79,15 @@ export class JoinRetries {
     this.#retried.add(join);
     this.#held.set(join, refusal);
     this.#requests.hold(join);
-    let isChecked = await this.#renewal.check(join.id);
+    const group = groupOf(join)!;
+    const checkedAt = this.#checkedAt.get(group) ?? -Infinity;
+    const isRepeat = performance.now() - checkedAt < CHECK_INTERVAL_MS;
+    let isChecked = await this.#renewal.check(join.id, !isRepeat);
     for (let count = 1; !isChecked && count < CHECKS_MAX; count++) {
       if (this.#renewal.rights !== rights) break;
       isChecked = await this.#renewal.check();
     }
+    this.#noteCheck(group);
     this.#held.delete(join);
     const isUndone = this.#oppositesAfter(join).length > 0;
     if (this.#renewal.rights === rights || isUndone) {
@@ -81,6 +95,14 @@ export class JoinRetries {
     } else {
       this.#requests.repeat(join);
     }
+  }
+
+  #noteCheck(group: string): void {
+    this.#checkedAt.delete(group);
+    this.#checkedAt.set(group, performance.now());
+    if (this.#checkedAt.size <= GROUPS_MAX) return;
+    const [oldest] = this.#checkedAt.keys();
+    this.#checkedAt.delete(oldest!);
   }
 
   /** A second try must not overtake these. */

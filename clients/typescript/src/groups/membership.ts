@@ -527,8 +527,8 @@ export class Membership {
   // Renewals
 
   /**
-   * See `Groups.onTokenRefused`. Each reader that has joined since the leave gets a
-   * gap, except for a handle whose place tells it which messages are too old.
+   * See `Groups.onMessagesOvertaken`. Each reader that has joined since the leave gets
+   * a gap, except for a handle whose place tells it which messages are too old.
    */
   onLeaveOvertaken(): void {
     if (!this.#isAskedFor) return;
@@ -539,7 +539,7 @@ export class Membership {
     this.#store();
   }
 
-  /** See `Groups.onTokenRefused`. The join's ack is about to be handled. */
+  /** See `Groups.onMessagesOvertaken`. The join's ack is about to be handled. */
   onJoinAfterOvertakenLeave(
     join: Request,
     ack: Response,

@@ -2,6 +2,28 @@
  * A group's gap, from its first sign until it ends. It ends when the session is in
  * the group again, or is out of it for good. All signs up to then make one event,
  * which `Gaps` emits.
+ *
+ * Timing alone causes a gap in these cases, in which the client can't know
+ * whether it has missed a message:
+ *
+ * - The session was lost just as the group's first `rewind` began, or just as a
+ *   renewal added the group. The client has no place from which to continue.
+ * - The session was lost between a join and its ack. There is no gap if the
+ *   client knows that the join never arrived, or that its `rewind` brings the
+ *   group's first messages.
+ * - In a group without history, the last handle was closed, `join` was called,
+ *   and the socket dropped before the answer. Messages for the closed handle
+ *   look like those for `messages()`, so the client drops both kinds.
+ * - `leave` was called while messages were unprocessed, and a session was lost
+ *   shortly before or after that. A restart at that moment could skip messages,
+ *   so the gap comes when the session is next in the group, restart or not.
+ * - One renewal took the group away and the next gave it back, even if the first
+ *   one's answer never arrived. A store keeps that gap across a restart.
+ * - A renewal undid a join before the join's ack arrived. The join is repeated.
+ * - The token was revoked after a leave, before any further message. Messages
+ *   from before the leave may still arrive, so a later join may have a gap.
+ * - One renewal took more than 100 groups away. The gateway then lists every
+ *   remaining group as interrupted.
  */
 import type { ErrorDetail, Response } from "../wire/frames.js";
 import type { DueGap } from "./gaps.js";

@@ -5,14 +5,14 @@
 import { openSocket } from "#open_socket";
 
 import { backoff, deferred, ignore, within } from "../base/async.js";
-import {
-  type Codec,
-  type Downstream,
-  type Encoded,
-  jsonCodec,
-  type Tombstone,
-  type Upstream,
+import type {
+  Codec,
+  Downstream,
+  Encoded,
+  Tombstone,
+  Upstream,
 } from "../wire/frames.js";
+import { jsonCodec } from "../wire/json.js";
 import { protobufCodec } from "../wire/protobuf.js";
 import {
   CLOSE_ABNORMAL,
@@ -21,6 +21,7 @@ import {
   CLOSE_TO_RESUME,
   type Socket,
 } from "../wire/socket.js";
+import { LongUrls } from "./long_urls.js";
 import { Probe } from "./probe.js";
 import {
   type Patience,
@@ -85,7 +86,7 @@ export interface ConnectionOwner extends WatchedRequests {
   onEnd(end: SocketEnd): void;
   /** Called when the second socket of a swap has ended before the first. */
   onSwapFailed(end: SocketEnd): void;
-  /** There is no URL for an attempt. */
+  /** There is no URL for an attempt, or it may be too long. */
   onError(error: Error): void;
 }
 
@@ -105,6 +106,7 @@ export class Connection {
   readonly #owner: ConnectionOwner;
   readonly #timeoutMs: number;
   readonly #probe: Probe;
+  readonly #longUrls = new LongUrls();
   #attempt: Attempt | undefined;
   /** The second socket of a swap, until its first frame or the first's end. */
   #successor: Attempt | undefined;
@@ -240,7 +242,11 @@ export class Connection {
     if (!globalThis.document.hidden) this.#wake(VISIBILITY);
   };
 
-  /** Whatever began before a sleep or on another network may hang. */
+  /**
+   * Whatever began before a sleep or on another network may hang. So an open
+   * socket gets a ping, and `responseTimeoutMs` for the answer. An attempt that
+   * is still connecting starts again.
+   */
   #wake(type: string): void {
     const attempt = this.#attempt;
     if (attempt?.isConfirmed) return attempt.watchdog.suspect();
@@ -282,6 +288,7 @@ export class Connection {
         onOpen: () => {
           attempt.isOpen = true;
           this.#probe.onSocketOpened();
+          this.#longUrls.onOpened();
           if (!this.#isRunning && !isResume) {
             attempt.socket?.close(CLOSE_NORMAL);
           }
@@ -289,8 +296,11 @@ export class Connection {
         onMessage: (encoded) =>
           isCurrent() && this.#onMessage(attempt, encoded),
         onClose: (code, reason, status) => {
+          const hasFailed = isCurrent() && !attempt.isOpen;
           if (isCurrent()) this.#end(attempt, { code, reason, status });
           else if (this.#attempt === attempt) this.#onClosed?.();
+          const error = hasFailed && this.#longUrls.onFailed(address);
+          if (error) this.#owner.onError(error);
         },
       });
     } catch (error) {

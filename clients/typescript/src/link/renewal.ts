@@ -4,6 +4,7 @@
  * socket is swapped for that. `RenewalSchedule` says when to ask for one.
  */
 import { type Deferred, deferred } from "../base/async.js";
+import { HandshakeError } from "../base/errors.js";
 import type { RenewedFrame } from "../wire/frames.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "../wire/socket.js";
 import type { ClientUrl } from "./client_url.js";
@@ -45,6 +46,10 @@ export class Renewal {
   /** The offers that the gateway has refused in a row. */
   #refusals = 0;
   #swapped: Deferred<boolean> | undefined;
+  /** The calls of `refresh` that are running. */
+  #refreshes = 0;
+  /** The last failure of `getUrl`, which may throw one error again, or of a swap. */
+  #failure: { error: unknown } | undefined;
 
   constructor(owner: RenewalOwner) {
     this.#owner = owner;
@@ -103,9 +108,29 @@ export class Renewal {
   /**
    * Asks `getUrl`, and renews if the rights differ. An attempt that began after
    * the request `id` will do. Resolves to false if it has failed.
+   * With `isPrompt`, it need not keep its distance from the last check.
    */
-  check(id = Infinity): Promise<boolean> {
-    return this.#schedule.check(id);
+  check(id = Infinity, isPrompt = false): Promise<boolean> {
+    return this.#schedule.check(id, isPrompt);
+  }
+
+  /**
+   * Asks `getUrl`, and renews even if the rights are the same. Rejects if that
+   * fails, but starts again if only the session's socket has ended.
+   */
+  async refresh(): Promise<void> {
+    const oldToken = this.#accepted?.token;
+    const oldFailure = this.#failure;
+    this.#refreshes++;
+    let isChecked = false;
+    while (!isChecked && this.#failure === oldFailure) {
+      isChecked = await this.check(Infinity, true);
+    }
+    this.#refreshes--;
+    if (!isChecked) throw this.#failure!.error;
+    if (this.#accepted?.token === oldToken) {
+      throw new TypeError("getUrl must return a new token, not a fixed URL");
+    }
   }
 
   /** Whether the session is in a group. Only a resume tells that. */
@@ -147,11 +172,13 @@ export class Renewal {
   onSwapFailed({ code, reason }: SocketEnd): void {
     this.#swapped?.resolve(false);
     if (code === CLOSE_TOKEN_REFUSED) {
-      this.#onNamedRefused(reason);
-    } else if (code !== CLOSE_SESSION_ENDED) {
-      const cause = reason || `close code ${code}`;
-      this.#owner.onError(new Error(`a renewal has failed: ${cause}`));
+      this.#failure = { error: new HandshakeError(401, reason) };
+      return this.#onNamedRefused(reason);
     }
+    const cause = reason || `close code ${code}`;
+    const error = new Error(`a renewal has failed: ${cause}`);
+    this.#failure = { error };
+    if (code !== CLOSE_SESSION_ENDED) this.#owner.onError(error);
   }
 
   /** From now on, a refusal is about the URL of a new session. */
@@ -161,7 +188,7 @@ export class Renewal {
 
   /** Whether `url` should replace a token that is still usable. */
   #wants(url: ClientUrl): boolean {
-    if (this.#schedule.wantsToken) return true;
+    if (this.#schedule.wantsToken || this.#refreshes > 0) return true;
     // A resume that asks for the address is not looking for other rights.
     return this.#schedule.isAttempting && url.rights !== this.rights;
   }
@@ -195,6 +222,7 @@ export class Renewal {
     } catch (error) {
       // The retries of a renewal that is due can be a minute apart.
       if (isDoubtful(error)) void this.check();
+      this.#failure = { error };
       this.#owner.onError(error as Error);
       return false;
     }

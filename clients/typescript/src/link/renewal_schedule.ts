@@ -6,8 +6,11 @@ import { backoff, type Deferred, deferred } from "../base/async.js";
 import { msSince } from "../base/clock.js";
 import type { ClientUrl } from "./client_url.js";
 
-/** The least time between two checks for new rights. */
-const CHECK_INTERVAL_MS = 5_000;
+/** The least time from one check for new rights to the next, unless that is prompt. */
+export const CHECK_INTERVAL_MS = 5_000;
+
+/** A token bucket limits the prompt checks, for which a user is waiting. */
+const PROMPT = { burst: 20, intervalMs: 500 };
 
 /** Timers stand still while a machine sleeps, so none is set for longer. */
 const TIMER_MS_MAX = 5_000;
@@ -43,11 +46,13 @@ export class RenewalSchedule {
   #hasWoken = false;
   /** The attempts in a row that have failed, or left a renewal due. */
   #failures = 0;
-  /** These two times are those of `performance.now`. */
+  /** These three times are those of `performance.now`. */
   #retryAt = 0;
   #checkAt = 0;
+  #promptAt = -Infinity;
   /** A check that has yet to begin. */
   #check: Deferred<boolean> | undefined;
+  #isPrompt = false;
   /** The latest attempt, which began after the requests below `nextId`. */
   #attempt: { nextId: number; succeeded: Promise<boolean> } | undefined;
   #isAttempting = false;
@@ -85,10 +90,11 @@ export class RenewalSchedule {
   }
 
   /** See `Renewal.check`. */
-  check(id: number): Promise<boolean> {
+  check(id: number, isPrompt = false): Promise<boolean> {
     const attempt = this.#attempt;
     if (attempt && id < attempt.nextId) return attempt.succeeded;
     this.#check ??= deferred();
+    this.#isPrompt ||= isPrompt;
     const { promise } = this.#check;
     this.#schedule();
     return promise;
@@ -126,12 +132,14 @@ export class RenewalSchedule {
     if (!this.#owner.canRenew()) {
       this.#check?.resolve(true);
       this.#check = undefined;
+      this.#isPrompt = false;
       return;
     }
     const now = performance.now();
     const untilWanted = this.#hasWoken ? 0 : this.#untilDue();
     const untilRenewal = Math.max(untilWanted, this.#retryAt - now);
-    const untilCheck = this.#check ? this.#checkAt - now : Infinity;
+    const checkAt = this.#isPrompt ? this.#promptAt : this.#checkAt;
+    const untilCheck = this.#check ? checkAt - now : Infinity;
     const delay = Math.min(untilRenewal, untilCheck, TIMER_MS_MAX);
     if (delay > 0) this.#timer = setTimeout(() => this.#schedule(), delay);
     else void this.#makeAttempt();
@@ -142,8 +150,17 @@ export class RenewalSchedule {
     return dueMs - msSince(readAt);
   }
 
+  #chargeCheck(): void {
+    const now = performance.now();
+    this.#checkAt = now + CHECK_INTERVAL_MS;
+    if (!this.#isPrompt) return;
+    this.#isPrompt = false;
+    const ifFull = now - (PROMPT.burst - 1) * PROMPT.intervalMs;
+    this.#promptAt = Math.max(this.#promptAt, ifFull) + PROMPT.intervalMs;
+  }
+
   async #makeAttempt(): Promise<void> {
-    if (this.#check) this.#checkAt = performance.now() + CHECK_INTERVAL_MS;
+    if (this.#check) this.#chargeCheck();
     const outcome = this.#check ?? deferred<boolean>();
     this.#check = undefined;
     this.#hasWoken = false;

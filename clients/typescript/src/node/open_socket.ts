@@ -1,6 +1,6 @@
 /**
- * Sockets on the `ws` package. Node.js 20 has no `WebSocket`, and that of later
- * versions can't drop a connection.
+ * Sockets on the `ws` package. The `WebSocket` of Node.js can't drop a
+ * connection.
  */
 import type { Socket } from "node:net";
 

@@ -6,6 +6,7 @@
  * @module oncewire-client/react
  */
 export type { DataPart, Entry } from "./entries.js";
+export { type GroupOptions, type GroupResult, useGroup } from "./group.js";
 export {
   type FetchHistory,
   HistoryError,

@@ -1,4 +1,10 @@
-/** The time to live of a publish that is still in the client's queue. */
+/**
+ * The time to live of a publish that is still in the client's queue.
+ *
+ * A publish is first sent with the time that is left, such as 6 of 10 seconds.
+ * After a resume, it is sent again unchanged, with those 6 seconds. Only a
+ * resend in a new session subtracts all the time since the call.
+ */
 import { msSince, now } from "../base/clock.js";
 
 export class Expiry {

@@ -97,11 +97,6 @@ export interface Request extends SubmitOptions {
    * needs a gap, because it misses what was sent between that leave and this join.
    */
   mayFollowHole?: boolean;
-  /**
-   * True once it was refused for now, or had to wait for another request. Later
-   * requests may then be executed before it.
-   */
-  wasHeldBack?: boolean;
   /** The ticks since it was sent on this socket. */
   age: number;
 }

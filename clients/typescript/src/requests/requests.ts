@@ -12,7 +12,9 @@ import {
   SessionLostError,
 } from "../base/errors.js";
 import type { Journal, Stored } from "../stores/journal.js";
+import { keepData, normalizeJson } from "../wire/data.js";
 import type { Response, Upstream } from "../wire/frames.js";
+import { frameToJson, stringifyWith } from "../wire/json.js";
 import { copyJson } from "../wire/payload.js";
 import { validate } from "../wire/validation.js";
 import { Expiry } from "./expiry.js";
@@ -173,6 +175,7 @@ export class Requests {
       .list<StoredRequest>(KEY_PREFIX)
       .map(([id, { endsAt, isCounting, ...record }]): Request => {
         const { frame, ttlSeconds } = record;
+        keepData(frame);
         const bytes = this.#owner.measure(frame);
         return {
           ...record,
@@ -209,6 +212,7 @@ export class Requests {
    */
   submit(frame: Upstream, options: SubmitOptions = {}): Request {
     if (this.#closedBy) throw this.#closedBy;
+    if (this.#journal.isKept) normalizeJson(frame);
     const bytes = this.check(frame);
     const state = copyJson(options.state);
     const request: Request = {
@@ -244,6 +248,7 @@ export class Requests {
    * `validate`.
    */
   check(frame: Upstream): number {
+    keepData(frame);
     validate(frame);
     const bytes = this.#owner.measure({
       ...frame,
@@ -349,7 +354,6 @@ export class Requests {
    */
   retry(request: Request): void {
     request.phase = "refused";
-    request.wasHeldBack = true;
     this.#repeatOpposites(request);
     this.#retryTimer ??= setTimeout(() => {
       this.#retryTimer = undefined;
@@ -729,7 +733,7 @@ export class Requests {
   #store(request: Request): void {
     if (request.scope) return;
     const { frame, state, input, isUrgent, latestOf, ttlSeconds } = request;
-    this.#journal.set(KEY_PREFIX + request.id, {
+    const record: StoredRequest = {
       frame,
       state,
       input,
@@ -742,7 +746,8 @@ export class Requests {
       isOvertaken: request.isOvertaken,
       isInterrupted: request.isInterrupted,
       wasUndone: request.wasUndone,
-    } satisfies StoredRequest);
+    };
+    this.#journal.set(KEY_PREFIX + request.id, record, recordToJson);
   }
 
   #place(request: Request): void {
@@ -786,7 +791,6 @@ export class Requests {
     let isBehindWrite = false;
     for (const request of [...this.#outstanding]) {
       const isHeld = this.#isAttached && order.holds(request);
-      if (isHeld && !isInFlight(request)) request.wasHeldBack = true;
       if (!this.#isAttached || isHeld) {
         this.#resumeCountdown(request);
         continue;
@@ -820,6 +824,10 @@ export function failureOf(
   if (name !== "AlreadyUsed") return new RefusedError(name, message, position);
   const error = new OutcomeUnknownError(`${name}: ${message}`);
   return Object.assign(error, { code: name });
+}
+
+function recordToJson(record: StoredRequest): string {
+  return stringifyWith(record, "frame", frameToJson(record.frame));
 }
 
 function tooLarge(bytes: number, max: number): string {

@@ -2,6 +2,11 @@
  * Learns what became of a lost session's unanswered requests. The session has
  * left a tombstone with the ack ids that it executed, and the gateway shows that
  * to each resume. So to ask is to resume, with the usual retries.
+ *
+ * The client has the gateway forget a tombstone before it resends anything. An
+ * older copy of the store then finds none, and its requests reject with
+ * `SessionLostError` instead of being published twice. That can't protect a copy
+ * from before the first connection, which has no session to ask about.
  */
 import { SessionLostError } from "../base/errors.js";
 import type { SocketEnd } from "../link/connection.js";

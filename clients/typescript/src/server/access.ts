@@ -3,10 +3,13 @@ import { toBase64, toUtf8 } from "../base/host.js";
 
 const HMAC = { name: "HMAC", hash: "SHA-256" };
 
+const HEADER = encodePart({ alg: "HS256", typ: "JWT" });
+
 export class Access {
   /** It does not end with a slash. */
   readonly endpoint: string;
   readonly #secret: string;
+  readonly #nodeCrypto = nodeCrypto();
   #key: CryptoKey | undefined;
 
   /**
@@ -38,11 +41,17 @@ export class Access {
   ): Promise<string> {
     // The fraction tells a token from a revocation in the same second.
     const iat = issuedAt.getTime() / 1_000;
-    const header = { alg: "HS256", typ: "JWT" };
     const payload = { ...claims, iat, exp: iat + Math.ceil(seconds) };
-    const unsigned = [header, payload]
-      .map((part) => toBase64Url(toUtf8(JSON.stringify(part))))
-      .join(".");
+    const unsigned = `${HEADER}.${encodePart(payload)}`;
+    return `${unsigned}.${await this.#signatureOf(unsigned)}`;
+  }
+
+  async #signatureOf(unsigned: string): Promise<string> {
+    // The WebCrypto of Node.js signs in another thread, at several times the cost.
+    if (this.#nodeCrypto) {
+      const hmac = this.#nodeCrypto.createHmac("sha256", this.#secret);
+      return hmac.update(unsigned).digest("base64url");
+    }
     this.#key ??= await crypto.subtle.importKey(
       "raw",
       toUtf8(this.#secret),
@@ -55,7 +64,7 @@ export class Access {
       this.#key,
       toUtf8(unsigned),
     );
-    return `${unsigned}.${toBase64Url(new Uint8Array(signature))}`;
+    return toBase64Url(new Uint8Array(signature));
   }
 }
 
@@ -86,6 +95,18 @@ export function parseEndpoint(text: string, port?: string): string {
     url.port = port;
   }
   return url.href.replace(/\/+$/, "");
+}
+
+/** An import would break the bundles for edge runtimes. */
+function nodeCrypto() {
+  const host = globalThis.process;
+  // The edge runtime of Next.js has no versions, and functions that throw.
+  if (!host?.versions?.node) return undefined;
+  return host.getBuiltinModule?.("crypto");
+}
+
+function encodePart(part: object): string {
+  return toBase64Url(toUtf8(JSON.stringify(part)));
 }
 
 function toBase64Url(bytes: Uint8Array): string {

@@ -23,6 +23,46 @@ export class UnavailableError extends Error {
   override readonly name = "UnavailableError";
 }
 
+/**
+ * {@link Hub.publishMany} has stopped early. The first `published` messages are
+ * published, the next `unknown` messages may be, and no later one is. The
+ * property `cause` has the reason.
+ *
+ * @example
+ * ```ts
+ * import { PublishManyError } from "oncewire-client/server";
+ *
+ * const messages = [{ group: "lobby", data: { text: "hello" } }];
+ * try {
+ *   await hub.publishMany(messages);
+ * } catch (error) {
+ *   if (!(error instanceof PublishManyError)) throw error;
+ *   console.log("left:", messages.slice(error.published + error.unknown));
+ * }
+ * ```
+ */
+export class PublishManyError extends Error {
+  /** The name of the error's class. */
+  override readonly name = "PublishManyError";
+
+  /** @internal */
+  constructor(
+    /**
+     * How many of the first messages are published. This includes messages whose
+     * ids the hub already knew.
+     */
+    readonly published: number,
+    /** How many messages after those may or may not be published. */
+    readonly unknown: number,
+    cause: unknown,
+  ) {
+    super(
+      `published ${published} messages, and ${unknown} more have an unknown outcome: ${String(cause)}`,
+      { cause },
+    );
+  }
+}
+
 /** The code of a response that comes from elsewhere, such as a proxy. */
 export const NOT_A_GATEWAY = "NotAGateway";
 

@@ -8,12 +8,23 @@ import type { StreamSource } from "../streams/stream_source.js";
 import type { Payload } from "../wire/payload.js";
 import { parseEndpoint } from "./access.js";
 import type { History, QueuedMessage, StoredMessage } from "./history.js";
-import { publishCall, sendCall, transactionCall } from "./messages.js";
+import { LatestValues } from "./latest.js";
+import {
+  checkUser,
+  publishCall,
+  sendCall,
+  transactionCall,
+  userPath,
+} from "./messages.js";
 import type * as Api from "./options.js";
-import { type Call, checkPath, Rest, segment } from "./rest.js";
+import { BatchPublisher } from "./publish_many.js";
+import { type Call, checkPath, Rest, resultOf, segment } from "./rest.js";
 import { Writer } from "./stream.js";
 
 const SEND_OPTIONS = ["id", "metadata", "ttlSeconds", "signal"] as const;
+
+/** By default, nginx refuses a request line that is longer. */
+const URL_BYTES_SAFE = 8_192;
 
 const SETTINGS = [
   "ackWaitSeconds",
@@ -61,8 +72,10 @@ export class Hub {
    */
   readonly [Symbol.toStringTag] = "Hub";
   readonly #rest: Rest;
+  readonly #latest: LatestValues;
   /** The calls that are under way. */
   readonly #calls = new Set<Promise<unknown>>();
+  #hasWarnedOfLongUrl = false;
 
   /**
    * Creates a client for the hub `name`.
@@ -97,12 +110,19 @@ export class Hub {
       throw new TypeError("retrySeconds must be 0 or more");
     }
     this.#rest = new Rest(name, connectionString, retrySeconds);
+    this.#latest = new LatestValues(this.#rest);
   }
 
   /**
    * Creates a *client URL*: a WebSocket URL with an access token, with which a
    * client connects. By default, the URL is valid for 60 minutes. The method
    * signs the token itself, and makes no request to the gateway.
+   *
+   * Proxies often refuse a URL above 8 KiB, so a `Hub` logs a warning for its
+   * first such URL.
+   *
+   * @throws `TypeError` if `user` is `undefined`, `null` or empty, as it may be
+   * for a visitor who is logged out.
    *
    * @example
    * ```ts
@@ -112,6 +132,16 @@ export class Hub {
    * });
    * ```
    */
+  clientUrl(options: Api.ClientUrlOptions & { user: string }): Promise<string>;
+  /**
+   * Creates a client URL for an anonymous client, which has no user id.
+   *
+   * @example
+   * ```ts
+   * const url = await hub.clientUrl({ groups: ["news"] });
+   * ```
+   */
+  clientUrl(options?: Omit<Api.ClientUrlOptions, "user">): Promise<string>;
   async clientUrl(options: Api.ClientUrlOptions = {}): Promise<string> {
     checkOptions(options, [
       "user",
@@ -123,6 +153,12 @@ export class Hub {
     ]);
     const { user, roles = [], groups = [], minutes = 60, endpoint } = options;
     const { issuedAt = new Date() } = options;
+    // A visitor who is logged out must not get the roles that a user would.
+    if ("user" in options && !user) {
+      throw new TypeError(
+        "user is missing or empty. Refuse a visitor who is logged out, or leave out user for an anonymous client",
+      );
+    }
     if (user !== undefined) checkUser(user);
     checkDate("issuedAt", issuedAt);
     if (!Number.isFinite(minutes) || minutes <= 0) {
@@ -141,7 +177,9 @@ export class Hub {
       "webpubsub.group": groups.length > 0 ? groups : undefined,
     };
     const token = await access.sign(claims, minutes * 60, issuedAt);
-    return `${aud.replace(/^http/, "ws")}?access_token=${token}`;
+    const url = `${aud.replace(/^http/, "ws")}?access_token=${token}`;
+    this.#warnIfLong(url);
+    return url;
   }
 
   /**
@@ -203,6 +241,8 @@ export class Hub {
    * current members. History does not keep such a message, and its data can't
    * be `{ protobuf }`.
    *
+   * For a value of which only the newest matters, pass the option `latest`.
+   *
    * @throws {@link RefusedError} with the code `PayloadMismatch` if the hub has
    * published the same `id` with other content.
    *
@@ -214,17 +254,20 @@ export class Hub {
   async publish(
     group: string,
     data: Payload,
-    options: Api.PublishOptions = {},
+    options: Api.GroupPublishOptions = {},
   ): Promise<Api.SendResult> {
-    checkOptions(options, [...SEND_OPTIONS, "excluded"]);
+    checkOptions(options, [...SEND_OPTIONS, "excluded", "latest"]);
     checkExcluded(options);
-    return this.#send(publishCall(group, data, options), options);
+    const { latest, signal } = options;
+    const call = { ...publishCall(group, data, options), signal };
+    if (latest) return this.#track(this.#latest.publish(group, call));
+    return this.#track(this.#latest.publishBehind(group, call));
   }
 
   /**
    * Sends a message to all sessions of a user, such as each browser tab. The
    * options and the result are those of {@link publish}, but without
-   * `excluded`. The data can't be `{ protobuf }`.
+   * `excluded` and `latest`. The data can't be `{ protobuf }`.
    *
    * The message reaches only sessions that exist now, and history does not keep
    * it. The call succeeds even if the user has no session. If messages must
@@ -242,8 +285,7 @@ export class Hub {
     options: Api.SendOptions = {},
   ): Promise<Api.SendResult> {
     checkOptions(options, SEND_OPTIONS);
-    const path = `${userPath(user)}/:send`;
-    return this.#send(sendCall(path, data, options), options);
+    return this.#send(sendCall({ user }, data, options), options);
   }
 
   /**
@@ -265,8 +307,7 @@ export class Hub {
     options: Api.SendOptions = {},
   ): Promise<Api.SendResult> {
     checkOptions(options, SEND_OPTIONS);
-    const path = `connections/${segment(id)}/:send`;
-    return this.#send(sendCall(path, data, options), options);
+    return this.#send(sendCall({ connection: id }, data, options), options);
   }
 
   /**
@@ -285,7 +326,7 @@ export class Hub {
   ): Promise<Api.SendResult> {
     checkOptions(options, [...SEND_OPTIONS, "excluded"]);
     checkExcluded(options);
-    return this.#send(sendCall(":send", data, options), options);
+    return this.#send(sendCall({ all: true }, data, options), options);
   }
 
   /**
@@ -398,6 +439,33 @@ export class Hub {
   }
 
   /**
+   * Publishes any number of messages in order, and much faster than a call for
+   * each. The method reads `messages` as it goes, and sends them in batches of
+   * up to 100. Unlike a {@link transaction}, the call is not atomic.
+   *
+   * @returns The number of messages.
+   *
+   * @throws {@link PublishManyError} for every failure, also for an invalid
+   * message or an abort. The error says how many messages were published.
+   *
+   * @example
+   * ```ts
+   * await hub.publishMany([
+   *   { group: "orders", data: { json: { id: 7 } } },
+   *   { user: "ada", data: { text: "Order 7 is placed." } },
+   * ]);
+   * ```
+   */
+  async publishMany(
+    messages: Iterable<Api.Message> | AsyncIterable<Api.Message>,
+    options: Api.CallOptions = {},
+  ): Promise<number> {
+    checkOptions(options, ["signal"]);
+    const publisher = new BatchPublisher(this.#rest, options.signal);
+    return this.#track(publisher.publish(messages));
+  }
+
+  /**
    * Returns a page of a group's history, by default the last 50 messages. To
    * get the page before it, pass the result's `before` to the next call.
    *
@@ -446,6 +514,23 @@ export class Hub {
       throw new TypeError("position must be a string");
     }
     return this.#list(messagesPath(group), { from: position }, options);
+  }
+
+  /**
+   * Deletes all messages in a group's history. Members still get the messages
+   * that are already on their way to them, and job queues keep their jobs.
+   *
+   * @example
+   * ```ts
+   * await hub.deleteHistory("lobby");
+   * ```
+   */
+  async deleteHistory(
+    group: string,
+    options: Api.CallOptions = {},
+  ): Promise<void> {
+    const path = `groups/${segment(group)}/:deleteHistory`;
+    await this.#json({ method: "POST", path }, options);
   }
 
   /**
@@ -657,11 +742,8 @@ export class Hub {
   }
 
   /**
-   * Puts dead letters (jobs that were set aside after failing) back into their
-   * job queue, so that workers get them again.
-   *
-   * @param keys - The `key` of each dead letter to replay. By default, all dead
-   * letters are replayed.
+   * Puts all dead letters (jobs that were set aside after failing) back into
+   * their job queue, so that workers get them again.
    *
    * @returns The number of replayed jobs, or 0 if the gateway's first response
    * was lost.
@@ -671,12 +753,32 @@ export class Hub {
    * const count = await hub.replay("emails");
    * ```
    */
-  async replay(
+  replay(name: string, ...options: [] | [Api.CallOptions]): Promise<number>;
+  /**
+   * Puts only some dead letters back into their job queue.
+   *
+   * @param keys - The `key` of each dead letter to replay.
+   *
+   * @throws `TypeError` if `keys` is `undefined`, so that a missing value can't
+   * replay all dead letters.
+   *
+   * @example
+   * ```ts
+   * for await (const job of hub.subscriptionMessages("emails", "dead")) {
+   *   if (job.reason === "timeout") await hub.replay("emails", [job.key]);
+   * }
+   * ```
+   */
+  replay(
     name: string,
-    keys?: readonly string[],
-    options: Api.CallOptions = {},
-  ): Promise<number> {
-    if (keys !== undefined) checkStrings("keys", keys);
+    keys: readonly string[],
+    options?: Api.CallOptions,
+  ): Promise<number>;
+  async replay(name: string, ...rest: any[]): Promise<number> {
+    const isForAll = rest.length === 0 || isPlainObject(rest[0]);
+    const keys = isForAll ? undefined : rest[0];
+    const options = isForAll ? rest[0] : rest[1];
+    if (!isForAll) checkStrings("keys", keys);
     const path = `${subscriptionPath(name)}/:replay`;
     return (await this.request("POST", path, { keys }, options)).replayed;
   }
@@ -698,14 +800,16 @@ export class Hub {
     state: Api.MessageState,
     options: Api.PurgeOptions = {},
   ): Promise<number> {
-    checkOptions(options, ["group", "signal"]);
-    const { group, signal } = options;
-    // Without the group, the call would drop the messages of all groups.
+    checkOptions(options, ["group", "keys", "signal"]);
+    const { group, keys, signal } = options;
+    // A missing value must not drop all messages of the state.
+    if ("keys" in options) checkStrings("keys", keys);
     if ("group" in options && typeof group !== "string") {
       throw new TypeError("group must be a string");
     }
     const path = `${subscriptionPath(name)}/:purge`;
-    const call = { method: "POST", path, query: { state, group } };
+    const body = JSON.stringify(keys && { keys });
+    const call = { method: "POST", path, query: { state, group }, body };
     return (await this.#json(call, { signal })).purged;
   }
 
@@ -737,6 +841,8 @@ export class Hub {
       method: method.toUpperCase(),
       path: path.replace(/^\//, ""),
       body: JSON.stringify(body ?? undefined),
+      // It may be slow, or complete a job whose lease is running out.
+      needsNoSlot: true,
     };
     if (call.body !== undefined && ["GET", "HEAD"].includes(call.method)) {
       throw new TypeError(`a ${call.method} has no body`);
@@ -762,8 +868,15 @@ export class Hub {
     call: Call,
     { signal }: Api.CallOptions,
   ): Promise<Api.SendResult> {
-    const { headers } = await this.#track(this.#rest.send({ ...call, signal }));
-    return { duplicate: headers.has("x-oncewire-duplicate") };
+    return resultOf(await this.#track(this.#rest.send({ ...call, signal })));
+  }
+
+  #warnIfLong({ length }: string): void {
+    if (length <= URL_BYTES_SAFE || this.#hasWarnedOfLongUrl) return;
+    this.#hasWarnedOfLongUrl = true;
+    console.warn(
+      `oncewire-client: a client URL has ${length} bytes, and proxies often refuse more than ${URL_BYTES_SAFE}. Put fewer roles and groups into the token: use a role with a wildcard, or grant only the groups that the client has open`,
+    );
   }
 
   #json(call: Call, options: Api.CallOptions): Promise<any> {
@@ -788,11 +901,6 @@ export class Hub {
   }
 }
 
-function userPath(user: string): string {
-  checkUser(user);
-  return `users/${segment(user)}`;
-}
-
 function messagesPath(group: string): string {
   return `groups/${segment(group)}/messages`;
 }
@@ -805,18 +913,14 @@ function subscriptionPath(name: string): string {
   return `subscriptions/${segment(name)}`;
 }
 
-function checkUser(user: string): void {
-  if (typeof user !== "string" || user === "") {
-    throw new TypeError("user must be a string that is not empty");
-  }
-  // The gateway would refuse the token.
-  if ([".", ".."].includes(user) || user.trim() !== user) {
-    throw new TypeError(`${JSON.stringify(user)} is not a valid user`);
-  }
+/** A missing list would reach the sessions that the caller meant to leave out. */
+function checkExcluded(options: Api.ExcludeOptions): void {
+  if ("excluded" in options) checkStrings("excluded", options.excluded!);
 }
 
-function checkExcluded({ excluded = [] }: Api.ExcludeOptions): void {
-  checkStrings("excluded", excluded);
+/** Returns false for an array, a `Set` or a promise, which may hold keys. */
+function isPlainObject(value: unknown): boolean {
+  return Object.prototype.toString.call(value) === "[object Object]";
 }
 
 function checkDate(name: string, date: Date): void {
@@ -834,7 +938,7 @@ function checkFinite(settings: Api.SubscriptionSettings): void {
   }
 }
 
-function checkStrings(name: string, values: readonly string[]): void {
+function checkStrings(name: string, values: unknown): void {
   if (!Array.isArray(values) || values.some((one) => typeof one !== "string")) {
     throw new TypeError(`${name} must be an array of strings`);
   }

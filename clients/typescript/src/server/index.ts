@@ -9,7 +9,7 @@ export type { Member } from "../groups/presence.js";
 export type { Metadata, StreamPosition } from "../wire/frames.js";
 export type { Payload, PayloadKinds } from "../wire/payload.js";
 export type { StreamChunks, StreamSource } from "../streams/stream_source.js";
-export { UnavailableError } from "./errors.js";
+export { PublishManyError, UnavailableError } from "./errors.js";
 export { streamTexts } from "./history.js";
 export type { History, QueuedMessage, StoredMessage } from "./history.js";
 export { Hub } from "./hub.js";

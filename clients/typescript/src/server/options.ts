@@ -31,9 +31,15 @@ export interface PurgeOptions extends CallOptions {
   /**
    * With the state `waiting`, deletes only the jobs of this group. Held jobs,
    * which wait behind an earlier job in an ordered queue, are deleted at once.
-   * The others are deleted as the queue reaches them.
+   * The others are deleted as the queue reaches them. Passing `undefined` is an
+   * error.
    */
   group?: string;
+  /**
+   * With the state `dead`, deletes only the dead letters that have these keys.
+   * Passing `undefined` is an error.
+   */
+  keys?: readonly string[];
 }
 
 /**
@@ -41,8 +47,8 @@ export interface PurgeOptions extends CallOptions {
  */
 export interface ClientUrlOptions {
   /**
-   * The user id, such as the id in your database. By default, the client is
-   * anonymous.
+   * The user id, such as the id in your database. For an anonymous client,
+   * leave this option out. Passing `undefined`, `null` or `""` is an error.
    */
   user?: string;
   /**
@@ -105,12 +111,30 @@ export interface SendOptions extends MessageOptions, CallOptions {}
 export interface ExcludeOptions extends CallOptions {
   /**
    * The connection ids of the sessions to leave out. These are not user ids.
+   * Passing `undefined` is an error, so pass `[]` to leave nobody out.
    */
   excluded?: readonly string[];
 }
 
-/** The options of {@link Hub.publish} and {@link Hub.sendToAll}. */
+/** The options of {@link Hub.sendToAll}, which {@link Hub.publish} has too. */
 export interface PublishOptions extends SendOptions, ExcludeOptions {}
+
+/** The options of {@link Hub.publish}. */
+export interface GroupPublishOptions extends PublishOptions {
+  /**
+   * Set this to `true` if only the group's newest value matters, as on a
+   * dashboard. The gateway then drops your server's earlier value for each
+   * member that has not acknowledged it.
+   *
+   * For each group, a `Hub` sends one such value at a time, and keeps at most
+   * one more waiting. A newer value replaces the waiting one, whose call
+   * resolves with `dropped: true`. So you need not await each call. A later
+   * `publish` without `latest` to the same group waits for both values.
+   *
+   * Combining `latest` with `id` or `{ protobuf }` causes a `TypeError`.
+   */
+  latest?: boolean;
+}
 
 /** The result of publishing or sending a message with {@link Hub}. */
 export interface SendResult {
@@ -119,12 +143,26 @@ export interface SendResult {
    * is a success.
    */
   duplicate: boolean;
+  /**
+   * True if a value with the option `latest` was never sent, because a newer
+   * one replaced it while it waited.
+   */
+  dropped?: boolean;
 }
 
-/** One message of a {@link Hub.transaction}. */
+/**
+ * One message of {@link Hub.transaction} or {@link Hub.publishMany}. It needs
+ * exactly one of `group`, `user`, `connection` and `all`.
+ */
 export interface Message extends MessageOptions {
   /** The group to which the message is published. */
-  group: string;
+  group?: string;
+  /** The id of the user whose current sessions get the message. */
+  user?: string;
+  /** The connection id of the one session that gets the message. */
+  connection?: string;
+  /** Sends the message to all sessions that the hub has now. */
+  all?: true;
   /** The content: `{ text }`, `{ json }`, `{ binary }` or `{ protobuf }`. */
   data: Payload;
 }

@@ -1,7 +1,7 @@
 /** Signs, sends and retries the requests to one hub. */
 import { backoff, deferred, within } from "../base/async.js";
 import { OutcomeUnknownError, type RefusedError } from "../base/errors.js";
-import { byteLength, randomId } from "../base/host.js";
+import { byteLength } from "../base/host.js";
 import {
   describeForeign,
   hasNoRoute,
@@ -10,6 +10,8 @@ import {
 import { isText } from "../wire/validation.js";
 import { Access } from "./access.js";
 import { NOT_A_GATEWAY, refusalOf, UnavailableError } from "./errors.js";
+import type { SendResult } from "./options.js";
+import { AT_ONCE, Slots } from "./slots.js";
 
 const TOKEN_SECONDS = 60;
 
@@ -71,6 +73,10 @@ export interface Call {
   signal?: AbortSignal;
   /** Replaces that of the hub. */
   retrySeconds?: number;
+  /** If true, the call neither waits for a slot, nor makes others wait. */
+  needsNoSlot?: boolean;
+  /** Called before each attempt, with the identity that the attempt has. */
+  onAttempt?(identity: HeaderValues | undefined): void;
 }
 
 export interface Reply {
@@ -87,11 +93,21 @@ interface Setback {
   retryAfterMs?: number;
 }
 
+type Outcome = Reply | RefusedError | Setback;
+
+const NO_SLOT: Setback = {
+  problem: "earlier calls use all connections, and none of them succeeds",
+  mayHaveRun: false,
+};
+
 export class Rest {
   /** The hub's name as a segment of a path. */
   readonly hub: string;
   readonly #retrySeconds: number;
   readonly #connectionString: string | undefined;
+  readonly #slots = new Slots();
+  /** The result of `optionsFor`, for each method. */
+  readonly #options = new Map<string, RequestInit>();
   #access: Access | undefined;
   #warnedAt = -Infinity;
 
@@ -126,14 +142,36 @@ export class Rest {
     const { method, signal, retrySeconds = this.#retrySeconds } = call;
     const url = this.#urlOf(call);
     const isRead = method === "GET" || method === "HEAD";
-    const deadline = performance.now() + retrySeconds * 1_000;
+    const slots = call.needsNoSlot ? undefined : this.#slots;
+    // The caller may be in a long loop that starts calls, and none of them can be
+    // sent before that ends.
+    await Promise.resolve();
+    let deadline = performance.now() + retrySeconds * 1_000;
     let { identity } = call;
     let isInDoubt = identity !== undefined;
+    let setback = NO_SLOT;
     for (let failures = 0; ; failures++) {
-      // While no attempt can have run, each gets a new identity. An old one
-      // would expire during a long outage.
-      if (!isRead && !isInDoubt) identity = identityOf(randomId(), new Date());
-      const outcome = await this.#attempt(url, { ...call, identity }, deadline);
+      const endsAt = deadline + ATTEMPT_MS_MIN;
+      const slot = slots ? await slots.take(endsAt, signal) : AT_ONCE;
+      if (!slot) {
+        signal?.throwIfAborted();
+        break;
+      }
+      deadline += slot.excusedMs;
+      let outcome: Outcome | undefined;
+      try {
+        signal?.throwIfAborted();
+        // While no attempt can have run, each gets a new identity. An old one
+        // would expire during a long outage.
+        if (!isRead && !isInDoubt) {
+          identity = identityOf(crypto.randomUUID(), new Date());
+        }
+        call.onAttempt?.(identity);
+        const attempt = { ...call, identity };
+        outcome = await this.#attempt(url, attempt, deadline, slot.leftMs);
+      } finally {
+        slots?.release(outcome !== undefined && !("problem" in outcome));
+      }
       if ("text" in outcome) return outcome;
       if (!("problem" in outcome)) {
         if (!isInDoubt || isConclusive(outcome)) throw outcome;
@@ -141,17 +179,17 @@ export class Rest {
         throw new OutcomeUnknownError(message, { cause: outcome });
       }
 
-      const { problem, cause, mayHaveRun, retryAfterMs = 0 } = outcome;
-      if (mayHaveRun && !isRead) isInDoubt = true;
+      setback = outcome;
+      if (setback.mayHaveRun && !isRead) isInDoubt = true;
       const remainingMs = deadline - performance.now();
-      if (remainingMs <= 0) {
-        const Failure = isInDoubt ? OutcomeUnknownError : UnavailableError;
-        throw new Failure(`${method} ${url}: ${problem}`, { cause });
-      }
-      this.#warnOfRetry(problem);
-      const pauseMs = Math.max(backoff(failures), retryAfterMs);
+      if (remainingMs <= 0) break;
+      this.#warnOfRetry(setback.problem);
+      const pauseMs = Math.max(backoff(failures), setback.retryAfterMs ?? 0);
       await pause(Math.min(pauseMs, remainingMs), signal);
     }
+    const { problem, cause } = setback;
+    const Failure = isInDoubt ? OutcomeUnknownError : UnavailableError;
+    throw new Failure(`${method} ${url}: ${problem}`, { cause });
   }
 
   /** Like `send`, but returns the response's JSON, if it has a body. */
@@ -198,28 +236,21 @@ export class Rest {
     url: string,
     { method, body, headers, identity, signal }: Call,
     deadline: number,
-  ): Promise<Reply | RefusedError | Setback> {
+    attemptMsMax: number,
+  ): Promise<Outcome> {
     const token = await this.access.sign({ aud: url }, TOKEN_SECONDS);
     signal?.throwIfAborted();
     const abort = new AbortController();
-    const request = optionsFor(url, {
-      method,
-      headers: {
-        authorization: `Bearer ${token}`,
-        "content-type": "application/json",
-        ...headers,
-        ...identity,
-      },
-      // A redirect could turn a POST into a GET that succeeds.
-      redirect: "manual",
-    });
+    const options = this.#options.get(method) ?? optionsFor(url, method);
+    this.#options.set(method, options);
     const onAbort = () => abort.abort();
-    const attemptMs = attemptMsOf(deadline - performance.now());
+    const remainingMs = deadline - performance.now();
+    const attemptMs = Math.min(attemptMsOf(remainingMs), attemptMsMax);
     const onLate = () => abort.abort(new Error("no response in time"));
     // `fetch` does not reveal how far an upload has come.
     const slowUploadMs = byteLength(body ?? "") / SLOW_BYTES_PER_MS;
     // Otherwise, a frozen gateway would hold a call with 1 MB for 100 s.
-    const uploadMsMax = Math.max(deadline - performance.now(), UPLOAD_MS_MIN);
+    const uploadMsMax = Math.max(remainingMs, UPLOAD_MS_MIN);
     const uploadMs = Math.min(slowUploadMs, uploadMsMax);
     let lateAt = performance.now() + attemptMs + uploadMs;
     let timer = setTimeout(onLate, attemptMs + uploadMs);
@@ -232,7 +263,13 @@ export class Rest {
     signal?.addEventListener("abort", onAbort);
     try {
       const response = await fetch(url, {
-        ...request,
+        ...options,
+        headers: {
+          authorization: `Bearer ${token}`,
+          "content-type": "application/json",
+          ...headers,
+          ...identity,
+        },
         body,
         signal: abort.signal,
       });
@@ -285,6 +322,25 @@ export function identityOf(requestId: string, firstSent: Date): HeaderValues {
   };
 }
 
+/**
+ * Returns a call that does nothing but take another call's request id. The gateway
+ * executes only one request with an id, so if it accepts this one, the other has
+ * not run and never will.
+ */
+export function idleCall({
+  identity,
+  signal,
+}: Pick<Call, "identity" | "signal">): Call {
+  // No connection has this id.
+  const path = "groups/none/connections/none";
+  return { method: "DELETE", path, identity, signal };
+}
+
+/** Returns the result of a `:send`. */
+export function resultOf({ headers }: Reply): SendResult {
+  return { duplicate: headers.has("x-oncewire-duplicate") };
+}
+
 function connectionStringOfHost(): string {
   if (typeof process === "undefined") return "";
   return process.env.ONCEWIRE_CONNECT ?? "";
@@ -292,10 +348,12 @@ function connectionStringOfHost(): string {
 
 /**
  * Returns the options for `fetch`, with `cache` if the runtime accepts that.
- * Throws if it refuses the others. `fetch` would throw the same, but there it
+ * Throws if it refuses the method. `fetch` would throw the same, but there it
  * can't be told from a failure after sending.
  */
-function optionsFor(url: string, options: RequestInit): RequestInit {
+function optionsFor(url: string, method: string): RequestInit {
+  // A redirect could turn a POST into a GET that succeeds.
+  const options: RequestInit = { method, redirect: "manual" };
   const uncached: RequestInit = { ...options, cache: "no-store" };
   // A polyfill may provide only `fetch`.
   if (typeof Request === "undefined") return uncached;
@@ -330,10 +388,7 @@ async function textOf(
   }
 }
 
-function outcomeOf(
-  response: Response,
-  text: string,
-): Reply | RefusedError | Setback {
+function outcomeOf(response: Response, text: string): Outcome {
   const { ok, status, headers } = response;
   if (isForeignSuccess(response)) return foreignSetback(status);
   if (ok) return { status, headers, text };

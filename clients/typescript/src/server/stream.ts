@@ -101,6 +101,8 @@ export class Writer {
       path: this.#path,
       body: JSON.stringify(fields),
       signal: this.#options.signal,
+      // Behind many publishes, the stream could reach its idle timeout.
+      needsNoSlot: true,
     });
   }
 

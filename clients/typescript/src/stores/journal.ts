@@ -21,6 +21,8 @@ const VERSION_KEY = "version";
 const handovers = new WeakMap<Store, Promise<unknown>>();
 
 export class Journal {
+  /** False for a store that no later client can read. It gets no changes. */
+  readonly isKept: boolean;
   readonly #store: Store;
   readonly #onError: (error: Error) => void;
   #changes = new Map<string, string | undefined>();
@@ -31,7 +33,8 @@ export class Journal {
   #isOpen = false;
   readonly #flushSoon = () => void this.flush();
 
-  constructor(store: Store, onError: (error: Error) => void) {
+  constructor(store: Store, isKept: boolean, onError: (error: Error) => void) {
+    this.isKept = isKept;
     this.#store = store;
     this.#onError = onError;
   }
@@ -67,9 +70,13 @@ export class Journal {
    * Sets a JSON value, or deletes it if it is `undefined`. It is written soon,
    * also without a `flush`.
    */
-  set(key: string, value: unknown): void {
-    if (!this.#isOpen) return;
-    this.#changes.set(key, JSON.stringify(value));
+  set<T>(
+    key: string,
+    value: T,
+    stringify: (value: T) => string = JSON.stringify,
+  ): void {
+    if (!this.#isOpen || !this.isKept) return;
+    this.#changes.set(key, stringify(value));
     this.#timer ??= setTimeout(this.#flushSoon);
   }
 

@@ -51,6 +51,8 @@ export type Upstream = {
   | ({
       /** Publishes a message, or starts a stream. */
       type: "sendToGroup";
+      /** Replaces the session's earlier such message to the group. */
+      latest?: boolean;
       /** Set if the frame starts a stream. */
       stream?: {
         /** The id of the stream. */
@@ -382,15 +384,11 @@ export type Encoded = string | Uint8Array;
 export interface Codec {
   subprotocol: string;
   encode(frame: Upstream): Encoded;
+  /** Returns the size of the encoded frame, in bytes. */
+  measure(frame: Upstream): number;
   /**
    * Throws if the frame is malformed. A frame of a newer gateway may have a
    * type that `Downstream` lacks.
    */
   decode(encoded: Encoded): Downstream;
 }
-
-export const jsonCodec: Codec = {
-  subprotocol: "json.reliable.webpubsub.azure.v1",
-  encode: (frame) => JSON.stringify(frame),
-  decode: (encoded) => JSON.parse(encoded as string),
-};

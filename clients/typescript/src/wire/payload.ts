@@ -1,7 +1,8 @@
 /**
  * Payloads as applications see them, and their conversion to and from the wire.
  */
-import { fromBase64, isBytes, toBase64 } from "../base/host.js";
+import { fromBase64, isBytes } from "../base/host.js";
+import { Data } from "./data.js";
 import type { Content } from "./frames.js";
 
 /** The four kinds of data. A {@link Payload} has exactly one of them. */
@@ -30,8 +31,8 @@ export type Payload<Json = any> = {
 }[keyof PayloadKinds<Json>];
 
 /**
- * Copies a payload into a form that can be stored as JSON. Returns no
- * properties if the payload is invalid.
+ * Copies a payload into a `Data`, except for a text, which can't change. Returns
+ * no properties if the payload is invalid. Throws as `copyJson` does.
  */
 export function toContent(payload: Payload): Content {
   const { text, json, binary, protobuf, ...others } = payload ?? {};
@@ -40,18 +41,22 @@ export function toContent(payload: Payload): Content {
   );
   if (given.length !== 1 || Object.keys(others).length > 0) return {};
   if (typeof text === "string") return { dataType: "text", data: text };
-  if (isBytes(binary)) {
-    return { dataType: "binary", data: toBase64(binary) };
-  }
-  if (isBytes(protobuf)) {
-    return { dataType: "protobuf", data: toBase64(protobuf) };
-  }
-  const data = copyJson(json) ?? null;
-  return data === null ? {} : { dataType: "json", data };
+  if (isBytes(binary)) return wrap("binary", new Uint8Array(binary));
+  if (isBytes(protobuf)) return wrap("protobuf", new Uint8Array(protobuf));
+  const source = JSON.stringify(json) ?? "null";
+  return source === "null" ? {} : wrap("json", source);
+}
+
+function wrap(
+  dataType: Content["dataType"],
+  source: string | Uint8Array,
+): Content {
+  return { dataType, data: new Data(dataType, source) };
 }
 
 export function toPayload({ dataType, data }: Content): Payload {
   if (data === undefined) return { text: "" };
+  if (data instanceof Data) return toPayload({ dataType, data: data.toJSON() });
   if (dataType === "text") return { text: data as string };
   if (dataType === "binary") return { binary: toBytes(data) };
   if (dataType === "protobuf") return { protobuf: toBytes(data) };
@@ -67,7 +72,8 @@ export function copyJson(value: unknown): unknown {
   return text === undefined ? undefined : JSON.parse(text);
 }
 
-/** Converts base64 to bytes, and leaves bytes as they are. */
+/** Returns the bytes of `binary` or `protobuf` data, in any of its forms. */
 export function toBytes(data: unknown): Uint8Array {
+  if (data instanceof Data) return data.bytes;
   return isBytes(data) ? data : fromBase64(data as string);
 }

@@ -2,9 +2,9 @@
  * Translates frames to and from the messages of
  * `protocol/proto/webpubsub.proto`.
  */
-import { fromUtf8, toUtf8 } from "../base/host.js";
+import { fromUtf8, isBytes, toUtf8 } from "../base/host.js";
+import { dataOf } from "./data.js";
 import type { Codec, Content, Downstream, Upstream } from "./frames.js";
-import { toBytes } from "./payload.js";
 
 /**
  * How a property is encoded. `data` is a `MessageData`, which also takes the
@@ -30,6 +30,9 @@ interface Schema {
 }
 
 type Properties = Record<string, any>;
+
+/** An encoding in pieces, so that a payload is copied only into the whole frame. */
+type Chunks = ArrayLike<number>[];
 
 const VARINT = 0;
 const FIXED_64 = 1;
@@ -114,6 +117,7 @@ const UPSTREAM: Schema = {
       5: integer("ttlSeconds"),
       6: metadata,
       7: ["stream", STREAM_START],
+      1001: boolean("latest"),
     },
   ],
   5: ["event", { 1: string("event"), 2: data, 3: ackId, 4: metadata }],
@@ -217,7 +221,8 @@ const DOWNSTREAM: Schema = {
 
 export const protobufCodec: Codec = {
   subprotocol: "protobuf.reliable.webpubsub.azure.v1",
-  encode: (frame: Upstream) => encode(UPSTREAM, { [frame.type]: frame }),
+  encode: (frame) => concat(encodeFrame(frame)),
+  measure: (frame) => lengthOf(encodeFrame(frame)),
   decode(encoded) {
     if (typeof encoded === "string") {
       throw new Error("a text frame on the protobuf subprotocol");
@@ -234,7 +239,7 @@ export const protobufCodec: Codec = {
  */
 export function isAny(bytes: Uint8Array): boolean {
   try {
-    const again = encode(ANY, decode(ANY, bytes));
+    const again = concat(encode(ANY, decode(ANY, bytes)));
     return (
       again.length === bytes.length &&
       again.every((byte, index) => byte === bytes[index])
@@ -248,58 +253,71 @@ function oneOf(message: Properties): [name?: string, value?: any] {
   return Object.entries(message)[0] ?? [];
 }
 
-function encode(schema: Schema, message: Properties): Uint8Array {
-  const parts: ArrayLike<number>[] = [];
-  for (const [field, [name, type]] of Object.entries(schema)) {
+function encodeFrame(frame: Upstream): Chunks {
+  return encode(UPSTREAM, { [frame.type]: frame });
+}
+
+function encode(schema: Schema, message: Properties): Chunks {
+  const chunks: Chunks = [];
+  for (const [field, [name, type]] of fieldsOf(schema)) {
     if (message[name] === undefined) continue;
+    const tag = Number(field) * 8;
     for (const value of encodeValues(type, message[name], message)) {
       if (typeof value === "number") {
-        parts.push(varint(Number(field) * 8 + VARINT), varint(value));
+        chunks.push(varint(tag + VARINT), varint(value));
       } else {
-        parts.push(
-          varint(Number(field) * 8 + LENGTH_DELIMITED),
-          varint(value.length),
-          value,
-        );
+        chunks.push(varint(tag + LENGTH_DELIMITED), varint(lengthOf(value)));
+        for (const chunk of value) chunks.push(chunk);
       }
     }
   }
-  const bytes = new Uint8Array(
-    parts.reduce((sum, part) => sum + part.length, 0),
-  );
-  let offset = 0;
-  for (const part of parts) {
-    bytes.set(part, offset);
-    offset += part.length;
-  }
-  return bytes;
+  return chunks;
+}
+
+const FIELDS = new Map<Schema, [string, Schema[number]][]>();
+
+/** Lists them once, because V8 searches all numbers up to the highest. */
+function fieldsOf(schema: Schema): [string, Schema[number]][] {
+  if (!FIELDS.has(schema)) FIELDS.set(schema, Object.entries(schema));
+  return FIELDS.get(schema)!;
 }
 
 /** Returns one value for each occurrence of the field. */
 function encodeValues(
   type: Type,
   value: any,
-  { dataType }: Content,
-): (number | Uint8Array)[] {
+  content: Content,
+): (number | Chunks)[] {
   if (type === "integer" || type === "boolean") return [Number(value)];
-  if (type === "string" || type === "strings") {
-    return [value].flat().map(toUtf8);
-  }
-  if (type === "bytes") return [toBytes(value)];
+  // The `Data` of a text or of JSON gives bytes too.
+  if (isBytes(value)) return [[value]];
   if (type === "map") {
     return Object.entries(value).map(([key, value]) =>
       encode(MAP_ENTRY, { key, value }),
     );
   }
   if (type === "data") {
-    return [
-      encode(MESSAGE_DATA, {
-        [dataType!]: dataType === "json" ? JSON.stringify(value) : value,
-      }),
-    ];
+    const { bytes } = dataOf(content);
+    return [encode(MESSAGE_DATA, { [content.dataType!]: bytes })];
   }
   if (Array.isArray(type)) return [type.indexOf(value)];
-  return [value].flat().map((item) => encode(type as Schema, item));
+  const items = Array.isArray(value) ? value : [value];
+  if (typeof type === "string") return items.map((item) => [toUtf8(item)]);
+  return items.map((item) => encode(type, item));
+}
+
+function lengthOf(chunks: Chunks): number {
+  return chunks.reduce((sum, chunk) => sum + chunk.length, 0);
+}
+
+function concat(chunks: Chunks): Uint8Array {
+  const bytes = new Uint8Array(lengthOf(chunks));
+  let offset = 0;
+  for (const chunk of chunks) {
+    bytes.set(chunk, offset);
+    offset += chunk.length;
+  }
+  return bytes;
 }
 
 /**
@@ -311,7 +329,8 @@ function varint(value: number): number[] {
   for (; value > 127; value = Math.floor(value / 128)) {
     bytes.push((value % 128) + 128);
   }
-  return [...bytes, value];
+  bytes.push(value);
+  return bytes;
 }
 
 function decode(schema: Schema, bytes: Uint8Array): Properties {

@@ -6,10 +6,11 @@
  *   `null`, and protobuf turns a number into a text, or replaces half of a
  *   surrogate pair.
  * - The frame has no ack id. The gateway would end the session. The limits are
- *   those of `protocol/common/src/wire/limits.rs`.
+ *   those of `protocol/src/wire/limits.rs`.
  */
 import { RefusedError } from "../base/errors.js";
 import { toUtf8 } from "../base/host.js";
+import { dataOf } from "./data.js";
 import type {
   Content,
   Metadata,
@@ -41,6 +42,7 @@ export function validate(frame: Upstream): void {
   switch (frame.type) {
     case "sendToGroup":
       checkMessageOptions(frame);
+      checkBoolean("latest", frame.latest);
       if (!frame.stream) return checkData(frame);
       // The stream's later frames have this id, and no ack id.
       checkId(frame.stream.streamId);
@@ -94,8 +96,12 @@ function checkInteger(name: string, value = 0): void {
   );
 }
 
-function checkMessageOptions({ noEcho = false, ttlSeconds }: Publish): void {
-  check(typeof noEcho === "boolean", "noEcho must be a boolean");
+function checkBoolean(name: string, value = false): void {
+  check(typeof value === "boolean", `${name} must be a boolean`);
+}
+
+function checkMessageOptions({ noEcho, ttlSeconds }: Publish): void {
+  checkBoolean("noEcho", noEcho);
   checkInteger("ttlSeconds", ttlSeconds);
 }
 
@@ -122,10 +128,11 @@ function checkData({ dataType, data }: Content): void {
   );
 }
 
-export function checkPayload({ dataType, data }: Content): void {
-  checkData({ dataType, data });
+export function checkPayload(content: Content): void {
+  checkData(content);
   check(
-    dataType !== "json" || !isDeeper(data, JSON_DEPTH_MAX),
+    content.dataType !== "json" ||
+      depthOf(dataOf(content).json) <= JSON_DEPTH_MAX,
     `JSON may be nested ${JSON_DEPTH_MAX} levels deep`,
   );
 }
@@ -163,10 +170,19 @@ function checkId(id: string): void {
   );
 }
 
-function isDeeper(value: unknown, levels: number): boolean {
-  if (typeof value !== "object" || value === null) return false;
-  return (
-    levels === 0 ||
-    Object.values(value).some((child) => isDeeper(child, levels - 1))
-  );
+/** Returns how deeply the arrays and objects of a JSON text are nested. */
+function depthOf(json: string): number {
+  let depth = 0;
+  let deepest = 0;
+  let isInString = false;
+  for (let index = 0; index < json.length; index++) {
+    const character = json[index];
+    if (character === "\\") index++;
+    if (character === '"') isInString = !isInString;
+    if (isInString) continue;
+    if (character === "[" || character === "{") depth++;
+    if (character === "]" || character === "}") depth--;
+    deepest = Math.max(deepest, depth);
+  }
+  return deepest;
 }

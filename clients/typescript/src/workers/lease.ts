@@ -170,7 +170,7 @@ interface LeaseOwner {
  *                     settleBy
  * ```
  *
- * The lease is renewed in those three states, but not behind its own settlement.
+ * The lease is renewed in those three states, because a settlement may have to wait.
  * It leaves them for one of these:
  *
  * - `ended`: its settlement has an answer, the gateway has taken it away, or
@@ -209,7 +209,6 @@ export class Lease {
   #renewUntil = 0;
   /** The answer to the latest settlement, unless a handler has got a refusal. */
   #settlement: Promise<void> | undefined;
-  #settlingRequest: Request | undefined;
   #isGivenBack = false;
   #hasReported = false;
   #hasReason = false;
@@ -345,7 +344,6 @@ export class Lease {
     }
     if (this.isOpen) this.#state = "settling";
     this.#finished.resolve();
-    this.#settlingRequest = request;
     this.#settlement = request.result.promise.then(
       () => this.end(),
       (error) => {
@@ -471,15 +469,6 @@ export class Lease {
     return this.isOpen || this.#state === "settling";
   }
 
-  /**
-   * True if the gateway would execute a renewal after the settlement. It would
-   * refuse that renewal, but count it against the rate limit. Only a settlement
-   * that is held back, as by backpressure, lets renewals pass and needs them.
-   */
-  get #isSettlementAhead(): boolean {
-    return this.#state === "settling" && !this.#settlingRequest?.wasHeldBack;
-  }
-
   #onSettlementFailed(error: unknown): void {
     const isRefused = error instanceof RefusedError && !isStale(error);
     if (isRefused) this.#isGivenBack = false;
@@ -554,7 +543,7 @@ export class Lease {
 
   #onRenewalDue(): void {
     if (performance.now() < this.#renewUntil) {
-      if (!this.#isSettlementAhead) void this.#addRenewal();
+      void this.#addRenewal();
     } else if (!this.holder) {
       // No handler has started this job, because an earlier one hangs. Give it
       // back, so that it loses no attempt.

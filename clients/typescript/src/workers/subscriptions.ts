@@ -83,6 +83,8 @@ export interface Subscription<Json = any> extends AsyncIterable<Job<Json>> {
 
 interface WorkerOwner {
   isAttached(): boolean;
+  /** True while the client ignores messages. See `backpressure.ts`. */
+  isFull(): boolean;
   /** Counts the jobs that have been unhindered for this many leases or more. */
   countJobsFrom(share: number): number;
   /** The gateway has refused a `subscribe` that it accepted before. */
@@ -176,7 +178,9 @@ export class Worker {
     // An application may start its worker again whenever that ends.
     if (this.#closing || this.#ending || isExiting()) return;
     if (!this.#owner.isAttached()) return;
-    const credit = this.#credit.value(this.#owner.countJobsFrom);
+    // A new worker subscribes even so, because the application may await `ready`.
+    const isFull = this.#owner.isFull() && this.#wasAccepted;
+    const credit = isFull ? 0 : this.#credit.value(this.#owner.countJobsFrom);
     const isPause = credit === undefined;
     const last = this.#asked;
     if (last && last.credit === credit) return;
@@ -327,7 +331,10 @@ export class Subscriptions {
    * subscribed again.
    */
   #unclaimed: Lease[] = [];
+  /** The ids of the deliveries that were released in the last pause. */
+  readonly #ignored = new Set<string>();
   #isAttached = false;
+  #isFull = false;
   #isClosing = false;
   #isClosed = false;
 
@@ -382,6 +389,7 @@ export class Subscriptions {
     this.#requests.check(frame);
     const worker = new Worker(frame, renewForSeconds, this.#requests, {
       isAttached: () => this.#isAttached,
+      isFull: () => this.#isFull,
       countJobsFrom: (share) => this.#countJobsFrom(name, share),
       onRevoked: (error) => this.#cancelJobs(name, error),
       onBegin: (lease) => {
@@ -408,6 +416,8 @@ export class Subscriptions {
     delivery: Delivery,
     grantedAfter: Moment,
   ): void {
+    // A resume repeats the messages that were ignored.
+    if (this.#ignored.delete(delivery.id)) return;
     const worker = () => this.#workers.get(delivery.subscription);
     const lease: Lease = new Lease(
       envelope,
@@ -428,6 +438,23 @@ export class Subscriptions {
     this.#leases.add(lease);
     this.#leaseOf.set(lease.job.complete, lease);
     this.#route(lease);
+  }
+
+  /** Takes no more jobs on this socket, because the client ignores its messages. */
+  pause(): void {
+    this.#isFull = true;
+    this.#ignored.clear();
+    for (const worker of this.#workers.values()) worker.updateCredit();
+  }
+
+  /** Releases a job, whose lease would otherwise run out and use an attempt. */
+  onIgnored({ subscription, id }: Delivery): void {
+    this.#ignored.add(id);
+    const { result } = this.#requests.submit(
+      { type: "settle", subscription, delivery: id, outcome: "release" },
+      { isUrgent: true, scope: "process" },
+    );
+    result.promise.catch(ignore);
   }
 
   /**
@@ -455,6 +482,7 @@ export class Subscriptions {
   /** `mayBeOutage` is true if the other side has closed or refused the socket. */
   detach(mayBeOutage: boolean): void {
     this.#isAttached = false;
+    this.#isFull = false;
     for (const worker of this.#workers.values()) worker.detach();
     if (!mayBeOutage) return;
     for (const lease of this.#leases) lease.timing.mayBeExtended = true;

@@ -4,7 +4,7 @@ import { readFile } from "node:fs/promises";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
-import { startCommand } from "../../../../tests/support/js/processes.js";
+import { startCommand } from "../../../../tests/tools/js/processes.js";
 import {
   CONFIG,
   connect,

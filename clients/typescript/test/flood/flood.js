@@ -1,8 +1,8 @@
 /** One group floods an ordered subscription, while another session publishes to a group of its own. */
 import assert from "node:assert/strict";
 
-import { fetchRest } from "../../../../tests/support/js/service.js";
-import { sleep } from "../../../../tests/support/js/waiting.js";
+import { fetchRest } from "../../../../tests/tools/js/service.js";
+import { sleep } from "../../../../tests/tools/js/waiting.js";
 import { connect, subscriptionsOf, within } from "../support/scene.js";
 
 const LANES = 16;

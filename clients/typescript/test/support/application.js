@@ -3,7 +3,7 @@ import { appendFileSync, existsSync, readFileSync } from "node:fs";
 
 import { fileStore, memoryStore, OncewireClient } from "oncewire-client";
 
-import { sleep, until } from "../../../../tests/support/js/waiting.js";
+import { sleep, until } from "../../../../tests/tools/js/waiting.js";
 
 const [role, json] = process.argv.slice(2);
 const {

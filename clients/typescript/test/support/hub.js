@@ -1,7 +1,7 @@
 /** A gateway with a `Hub`, and with a proxy for further ones. */
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../../tests/support/js/gateway.js";
+import { Gateway } from "../../../../tests/tools/js/gateway.js";
 import { HttpProxy } from "./http_proxy.js";
 
 const CONFIG = `

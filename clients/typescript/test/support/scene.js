@@ -11,13 +11,13 @@ import { OncewireClient } from "oncewire-client";
 import {
   Deployment,
   DEPLOYMENTS,
-} from "../../../../tests/support/js/deployment.js";
-import { startCommand } from "../../../../tests/support/js/processes.js";
-import { fetchRest, serviceOf } from "../../../../tests/support/js/service.js";
-import * as waiting from "../../../../tests/support/js/waiting.js";
+} from "../../../../tests/tools/js/deployment.js";
+import { startCommand } from "../../../../tests/tools/js/processes.js";
+import { fetchRest, serviceOf } from "../../../../tests/tools/js/service.js";
+import * as waiting from "../../../../tests/tools/js/waiting.js";
 
-export { IS_FULL_SIZE } from "../../../../tests/support/js/deployment.js";
-export { DOWN, UP } from "../../../../tests/support/js/proxy.js";
+export { IS_FULL_SIZE } from "../../../../tests/tools/js/deployment.js";
+export { DOWN, UP } from "../../../../tests/tools/js/proxy.js";
 export { Deployment, serviceOf };
 
 /** Some waits cover a thousand messages and dozens of reconnects. */
