@@ -2,15 +2,11 @@
 
 from typing import Any
 
-import httpx
-
 STALE_CODE = "Error.Delivery.Stale"
 # The gateway has no API at this URL, which says nothing about the request's target.
 UNKNOWN_PATH_CODE = "Error.Path.Unknown"
 # Other servers have error codes too, but not of this form.
 CODE_PREFIXES = ("Error.", "Warning.", "Info.")
-# Each response of the REST API has this header.
-API_HEADER = "api-supported-versions"
 
 
 class OncewireError(Exception):
@@ -60,8 +56,8 @@ class OutcomeUnknown(OncewireError):
 
     Usually, the gateway did not answer any retry in time. The request may have taken
     effect, or may still take effect later. Publish a message again only if it has a
-    `Message.message_id`. The id prevents a duplicate within the gateway's
-    `message_id_window_seconds`, which is 300 seconds by default.
+    `Message.message_id`. The id prevents a duplicate only while the hub remembers it:
+    by default for 5 minutes (the gateway's setting `message_id_window_seconds`).
 
     ```python
     from oncewire_client import OutcomeUnknown
@@ -72,6 +68,49 @@ class OutcomeUnknown(OncewireError):
         hub.publish("orders", {"id": 17}, message_id="order-17")
     ```
     """
+
+    def __str__(self) -> str:
+        return (
+            f"{super().__str__().removesuffix('.')}. Send a message again only if it "
+            "has a message_id, which the hub remembers for 5 minutes by default "
+            "(message_id_window_seconds)."
+        )
+
+
+class PublishManyError(OncewireError):
+    """`Hub.publish_many` has stopped before the end of your messages.
+
+    The first `published` messages are published, and the next `unknown` messages may
+    be. No later message is published. `__cause__` has the error that stopped the call,
+    such as `Refused`, `OutcomeUnknown`, or an exception of your iterator.
+
+    ```python
+    from oncewire_client import Message, PublishManyError
+
+    messages = [Message("orders", {"id": number}) for number in range(500)]
+    try:
+        hub.publish_many(messages)
+    except PublishManyError as error:
+        not_published = messages[error.published + error.unknown :]
+    ```
+    """
+
+    def __init__(self, published: int, unknown: int, reason: str) -> None:
+        """@private"""
+        super().__init__(published, unknown, reason)
+        self.published: int = published
+        """How many messages are published, counted from the first. That includes each
+        message whose `Message.message_id` the hub already knew.
+        """
+        self.unknown: int = unknown
+        """How many of the next messages may or may not be published."""
+        self._reason = reason
+
+    def __str__(self) -> str:
+        return (
+            f"{self.published} messages are published, and the next {self.unknown} have"
+            f" an unknown outcome. {self._reason}"
+        )
 
 
 class AccessDenied(OncewireError):
@@ -88,7 +127,7 @@ class AccessDenied(OncewireError):
     its message, the error is also an `OutcomeUnknown`, so catch `OutcomeUnknown` first.
 
     ```python
-    import httpx
+    import httpx  # pip install httpx
     from oncewire_client import AccessDenied
 
     def get_url() -> str:
@@ -332,31 +371,7 @@ class Compacted(Refused):
         return self.body.get("first")
 
 
-def refusal(response: httpx.Response) -> Refused | None:
-    """Returns None if the gateway has accepted the request. This alone decides whether
-    the response is the gateway's: if it is not, the error has no `code`.
-    """
-    if response.is_success:
-        if API_HEADER in response.headers:
-            return None
-        return Refused(response.status_code, {})
-    try:
-        body = response.json()
-    except ValueError:
-        body = None
-    if not isinstance(body, dict):
-        # The gateway sends no JSON for HEAD, or for a path outside its API.
-        body = {
-            "code": response.headers.get("x-ms-error-code"),
-            "message": response.text or response.reason_phrase,
-        }
-    code = body.get("code")
-    if not isinstance(code, str) or not code.startswith(CODE_PREFIXES):
-        return Refused(response.status_code, {})
-    return _error_class(response.status_code, code)(response.status_code, body)
-
-
-def _error_class(status: int, code: str) -> type[Refused]:
+def error_class(status: int, code: str) -> type[Refused]:
     if code == UNKNOWN_PATH_CODE:
         return Refused
     if code == STALE_CODE:

@@ -16,22 +16,24 @@ BINARY = (bytes, bytearray, memoryview)
 
 @dataclass(frozen=True)
 class Message:
-    """A message to a group, which you pass to `Hub.transaction` or `Job.complete`.
+    """A message that you pass to `Hub.publish_many`, `Hub.transaction` or
+    `Job.complete`.
 
-    The methods that send a single message, such as `Hub.publish`, take these fields as
+    Give it exactly one of the targets `group`, `user`, `connection_id` and `all`.
+    The methods that send a single message, such as `Hub.publish`, take the fields as
     arguments instead.
 
     ```python
     from oncewire_client import Message
 
     order = Message("orders", {"id": 17}, message_id="order-17")
-    hub.transaction([order, Message("audit", "Ada has placed order 17")])
+    hub.transaction([order, Message(user="ada", data="Thank you")])
     ```
     """
 
-    group: str
+    group: str | None = None
     """The name of the group (channel) whose members get the message."""
-    data: Any
+    data: Any = None
     """The content. A `str` is sent as text, `bytes` as binary data, and anything else
     as JSON. The gateway refuses `None`.
 
@@ -40,6 +42,12 @@ class Message:
     the message raises `TypeError` or `ValueError`.
     """
     _: KW_ONLY
+    user: str | None = None
+    """The user whose sessions get the message, as with `Hub.send_to_user`."""
+    connection_id: str | None = None
+    """The session that gets the message, as with `Hub.send_to_connection`."""
+    all: bool = False
+    """If true, all sessions get the message, as with `Hub.send_to_all`."""
     message_id: str | None = None
     """An id that prevents duplicates (an idempotency key). It must be ASCII text, and
     must not be empty.
@@ -104,10 +112,36 @@ def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     return {stream_id: "".join(parts) for stream_id, parts in texts.items()}
 
 
+@dataclass(frozen=True)
+class JsonText:
+    """Data that `to_json` has already written."""
+
+    content: bytes
+
+
 def encode_message(message: Message) -> dict[str, Any]:
+    return {**encode_envelope(message), **encode_data(message.data)}
+
+
+def encode_target(message: Message) -> dict[str, Any]:
+    """The gateway refuses a message with no target, or with several."""
+    target: dict[str, Any] = {}
+    if message.user is not None:
+        target["user"] = message.user
+    if message.connection_id is not None:
+        target["connection"] = message.connection_id
+    if message.all:
+        target["all"] = message.all
+    if message.group is not None or not target:
+        target["group"] = message.group
+    return target
+
+
+def encode_envelope(message: Message) -> dict[str, Any]:
+    """Returns the fields of a message without its data."""
     if not isinstance(message, Message):
         raise TypeError(f"expected a Message, not {type(message).__name__}")
-    fields = {"group": message.group, **encode_data(message.data)}
+    fields = encode_target(message)
     if metadata := _metadata(message.message_id, message.metadata):
         fields["metadata"] = metadata
     if message.ttl_seconds is not None:
@@ -144,6 +178,8 @@ def encode_send(
             **headers,
             "content-type": "application/octet-stream",
         }
+    if isinstance(data, JsonText):
+        return data.content, headers
     return to_json(data), headers
 
 

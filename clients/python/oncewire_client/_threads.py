@@ -14,15 +14,12 @@ import queue
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, Concatenate, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any, Concatenate
 
 log = logging.getLogger("oncewire_client")
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends, like a plain function. It needs no event
     loop, and disturbs none that runs in this thread.
 
@@ -38,7 +35,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     raise RuntimeError("a blocking call has tried to suspend")
 
 
-def blocking(
+def blocking[**P, T](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
     """Turns an `async` method into a plain one, with the same signature. It is called
@@ -67,7 +64,7 @@ def pending() -> Future[Any]:
     return future
 
 
-async def wait_in_loop(future: Future[None], seconds: float | None = None) -> None:
+async def wait_in_loop(future: Future[Any], seconds: float | None = None) -> None:
     """Returns when the future is done, or after `seconds`."""
     if future.done():
         return
@@ -76,14 +73,14 @@ async def wait_in_loop(future: Future[None], seconds: float | None = None) -> No
             await asyncio.wrap_future(future)
 
 
-def resolve(future: Future[T], function: Callable[[], T]) -> None:
+def resolve[T](future: Future[T], function: Callable[[], T]) -> None:
     try:
         future.set_result(function())
     except BaseException as error:  # noqa: BLE001
         future.set_exception(error)
 
 
-def in_thread(function: Callable[[], T]) -> Future[T]:
+def in_thread[T](function: Callable[[], T]) -> Future[T]:
     """Runs `function` in a new daemon thread, with the caller's context variables."""
     future: Future[T] = pending()
     context = contextvars.copy_context()

@@ -25,7 +25,7 @@ def read_claims(token: str) -> dict[str, Any] | None:
     try:
         # The decoder needs the padding that a JWT omits, and ignores any excess.
         claims = json.loads(base64.urlsafe_b64decode(match[1] + "=="))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return claims if isinstance(claims, dict) else None
 

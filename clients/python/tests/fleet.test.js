@@ -7,10 +7,10 @@ import { writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Gateway } from "../../../tests/support/js/gateway.js";
-import { Link } from "../../../tests/support/js/link.js";
-import { page } from "../../../tests/support/js/pages.js";
-import { freePort } from "../../../tests/support/js/ports.js";
+import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { Link } from "../../../tests/tools/js/link.js";
+import { page } from "../../../tests/tools/js/pages.js";
+import { freePort } from "../../../tests/tools/js/ports.js";
 import { Dice } from "../../../tests/conformance/world/dice.js";
 import {
   IS_FULL_SIZE,

@@ -1,11 +1,11 @@
-"""Messages that a sample does not expect, as tests/support/js/malformed.js makes them."""
+"""Messages that a sample does not expect, as tests/tools/js/malformed.js makes them."""
 
 import json
 
 from support import PATIENCE_SECONDS, REPOSITORY
 from websockets.sync.client import connect
 
-LIST = (REPOSITORY / "tests/support/malformed.txt").read_text()
+LIST = (REPOSITORY / "tests/tools/malformed.txt").read_text()
 VALUES = [*LIST.splitlines(), json.dumps("x" * 50_000)]
 HOLE = "@hole"
 
@@ -30,10 +30,10 @@ def malformed(valid):
     return [("json", text) for text in texts] + others
 
 
-def publish_malformed(hub, group, valid, user=None):
+def publish_malformed(hub, group, valid, **claims):
     """Publishes a stream, and then the malformed variants of the dict `valid`."""
     hub.stream(group, ["a"], stream_id="malformed")
-    url = hub.client_url(user=user, roles=[f"webpubsub.sendToGroup.{group}"])
+    url = hub.client_url(roles=[f"webpubsub.sendToGroup.{group}"], **claims)
     with connect(url, subprotocols=["json.webpubsub.azure.v1"], proxy=None) as socket:
         socket.recv(PATIENCE_SECONDS)  # The `connected` frame.
         for ack_id, (data_type, data) in enumerate(malformed(valid), 1):

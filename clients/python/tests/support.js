@@ -8,7 +8,7 @@ import path from "node:path";
 import {
   repositoryFile,
   startCommand,
-} from "../../../tests/support/js/processes.js";
+} from "../../../tests/tools/js/processes.js";
 
 export { Hub } from "../../typescript/dist/server.js";
 

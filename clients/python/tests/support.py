@@ -17,7 +17,7 @@ BINARY = Path(
 ).resolve()
 
 # Not in pyproject.toml, because the tests' child processes import this module too.
-sys.path.append(str(REPOSITORY / "tests/support/python"))
+sys.path.append(str(REPOSITORY / "tests/tools/python"))
 from gateway_log import GatewayLog, checked
 from hang_timeout import hang_timeout_seconds
 

@@ -12,7 +12,7 @@ from oncewire_client import AccessDenied, AsyncClient, Closed, OutcomeUnknown
 from oncewire_client._client import api
 from support import PATIENCE_SECONDS, data_in, until
 
-# Some versions of Python 3.12 refuse a new thread during the exit. This hook runs first.
+# Python may refuse a new thread during the exit. This hook runs first.
 REFUSE_THREADS = """
 def refuse(thread):
     raise RuntimeError("can't create new thread at interpreter shutdown")

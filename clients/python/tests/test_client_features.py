@@ -114,7 +114,7 @@ def test_a_rate_limit_keeps_the_order(device):
 
 def test_no_more_bytes_are_in_flight_than_may_wait_for_a_rate_limit():
     for length, allowed in [(690_000, 3), (1_000_000, 2), (3_000_000, 1)]:
-        outbox = Outbox(Store(None), 1000, itertools.count(1).__next__)
+        outbox = Outbox(Store(), 1000, itertools.count(1).__next__)
         for _ in range(5):
             outbox.add(encode_publish(Message("room.a", "x" * length)))
         assert len(outbox.due(2**22)) == allowed

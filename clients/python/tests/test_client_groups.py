@@ -16,7 +16,7 @@ class Script:
     """Plays the gateway for the group `a`. A message's data is its revision."""
 
     def __init__(self):
-        store = Store(None)
+        store = Store()
         self.inbox = Inbox(store)
         self.groups = Groups(store, self.inbox, itertools.count(1).__next__)
 

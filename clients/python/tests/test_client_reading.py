@@ -10,10 +10,8 @@ from device import JOIN, SEND, joined, read
 from oncewire_client import AsyncClient, Hub, Message, Refused, Unauthorized
 from oncewire_client._client import groups, session
 from oncewire_client._client.helpers import log_later
-from oncewire_client._client.inbox import Inbox
 from oncewire_client._client.link import CLOSE_TO_RESUME
 from oncewire_client._client.socket import SUBPROTOCOL
-from oncewire_client._client.store import Store
 from support import PATIENCE_SECONDS, checked_gateway, until
 from websockets.sync.client import connect
 
@@ -607,64 +605,6 @@ def test_at_most_100_joins_are_unanswered(device, relay):
     joined(readers[-1])
 
 
-@pytest.mark.parametrize(("size", "held"), [(1, 100), (2**15, 2), (2**17, 1)])
-def test_reading_ahead_is_limited_and_keeps_the_order(size, held):
-    inbox = Inbox(Store(None))
-    keys = [str(number) for number in range(201)]
-    for key in keys:
-        inbox.add("a", key, bytes(size))
-    inbox.save()
-    inbox.first("a")
-    assert len(inbox._read_ahead["a"]) == held
-    for key in keys:
-        entry = inbox.first("a")
-        assert entry.key == key
-        inbox.remove(entry)
-    assert inbox.first("a") is None
-
-
-def test_clearing_drops_what_was_read_ahead():
-    inbox = Inbox(Store(None))
-    inbox.add("a", "old", b"x")
-    inbox.save()
-    assert inbox.first("a").key == "old"
-    inbox.clear("a")
-    assert inbox.first("a") is None
-
-
-@pytest.mark.parametrize(("count", "size"), [(30_000, 1), (32, 2**20)])
-def test_too_much_unread_turns_the_oldest_into_a_gap(count, size):
-    inbox = Inbox(Store(None))
-    for number in range(count):
-        inbox.add("a", str(number), bytes(size))
-    inbox.save()
-    in_hand = inbox.first("a")
-    assert in_hand.key == "0"
-    inbox.add("a", "last", b"x")
-    inbox.save()
-    inbox.remove(in_hand)
-    gap = inbox.first("a")
-    assert gap.frame is None
-    inbox.remove(gap)
-    assert inbox.first("a").key == "1"
-
-
-def test_processing_a_message_again_neither_repeats_nor_skips_another():
-    inbox = Inbox(Store(None))
-    inbox.add("a", "first", b"x")
-    inbox.add("a", "second", b"x")
-    inbox.save()
-    first = inbox.first("a")
-    inbox.remove(first)
-    inbox.remove(inbox.first("a"))
-    inbox.remove(first)
-    assert inbox.first("a") is None
-    inbox.add("a", "third", b"x")
-    inbox.save()
-    inbox.remove(first)
-    assert inbox.first("a").key == "third"
-
-
 def test_the_async_form(device, admin):
     gaps = []
 
@@ -706,4 +646,4 @@ def test_a_refused_join_is_logged_because_nobody_may_be_reading(device, caplog):
     reader = device.connect().group("fleet")
     with pytest.raises(Unauthorized):
         reader.joined()
-    assert "can't join fleet. Forbidden" in caplog.text
+    until(lambda: "can't join fleet. Forbidden" in caplog.text)

@@ -1,6 +1,7 @@
 """A reader gets a gap when the server takes its group away, and when it drops unread messages by leaving."""
 
 import asyncio
+import threading
 
 import pytest
 from device import JOIN, SEND, joined, read
@@ -209,12 +210,18 @@ def test_that_gap_waits_for_the_groups_first_reader(device, relay, admin, sign):
 
 
 def test_the_server_may_add_the_client_between_two_tries_of_a_join(
-    device, relay, admin
+    device, relay, admin, request
 ):
     device.claims["roles"] = [SEND]
     # The second try waits for a new token, which does not come.
     urls = [device.url()]
-    client = device.connect(urls.pop, response_seconds=PATIENCE_SECONDS)
+    has_ended = threading.Event()
+    request.addfinalizer(has_ended.set)
+
+    def get_url():
+        return urls.pop() if urls else has_ended.wait()
+
+    client = device.connect(get_url, response_seconds=PATIENCE_SECONDS)
     application = Application(client)
     until(lambda: relay.seen("ack"))
     admin.add_user_to_group("ada", "room.a")

@@ -13,7 +13,7 @@ import httpx
 import pytest
 import worker as script
 from oncewire_client import Hub, NotFound, OutcomeUnknown, Refused, Unavailable
-from oncewire_client._errors import refusal
+from oncewire_client._hub.response import Response, refusal
 from support import PATIENCE_SECONDS, REPOSITORY, data_in, until
 
 # `tests/run` fills this folder.
@@ -183,5 +183,5 @@ def test_the_gateways_own_404_for_a_wrong_endpoint_is_a_refusal(gateway):
 
 
 def test_the_error_code_of_another_server_is_not_the_gateways():
-    response = httpx.Response(404, json={"code": "NOT_FOUND", "message": "no route"})
+    response = Response(404, "", {}, b'{"code": "NOT_FOUND", "message": "no route"}')
     assert refusal(response).code is None

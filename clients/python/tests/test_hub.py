@@ -29,6 +29,7 @@ from oncewire_client import (
     Unavailable,
 )
 from oncewire_client._hub import rest
+from oncewire_client._tokens import read_claims
 from support import data_in
 from websockets.sync.client import connect as open_socket
 
@@ -109,7 +110,7 @@ def test_an_error_tells_whether_the_request_may_have_run(
     connect, gateway, proxy, admin
 ):
     proxy.loses = lambda _: True
-    with pytest.raises(OutcomeUnknown):
+    with pytest.raises(OutcomeUnknown, match=r"5 minutes.*message_id_window_seconds"):
         connect(proxy.connection_string, retry_seconds=0.3).publish("room.1", "once")
     assert data_in(admin, "room.1") == ["once"]
     with pytest.raises(Unavailable):
@@ -260,6 +261,20 @@ def test_a_workers_start_keeps_a_pause_and_fails_if_it_disagrees_about_the_order
     assert not hub.update_subscription("jobs", paused=False)["paused"]
 
 
+@pytest.mark.parametrize("user", [None, ""])
+def test_a_missing_user_is_an_error_and_leaving_it_out_is_anonymous(hub, user):
+    with pytest.raises(ValueError, match="leave out user"):
+        hub.client_url(user=user)
+    assert "sub" not in read_claims(hub.client_url().partition("access_token=")[2])
+
+
+def test_missing_keys_do_not_replay_all_dead_letters(hub):
+    hub.put_subscription("jobs", ["jobs"])
+    with pytest.raises(TypeError, match="keys must"):
+        hub.replay("jobs", None)
+    assert hub.replay("jobs") == 0
+
+
 def test_bad_arguments_are_errors(hub):
     without_zone = datetime.now(UTC).replace(tzinfo=None)
     for error, call in [
@@ -379,3 +394,12 @@ def test_a_large_request_gets_the_time_that_a_slow_link_needs(
     connect(proxy.connection_string, retry_seconds=0).publish("room.1", text)
     monkeypatch.undo()
     assert data_in(admin, "room.1") == [text]
+
+
+def test_delete_history_empties_only_that_group(hub):
+    for group in ("room.a b", "room.c"):
+        hub.publish(group, "old")
+    hub.delete_history("room.a b")
+    hub.publish("room.a b", "new")
+    assert [m["data"] for m in hub.history("room.a b")["value"]] == ["new"]
+    assert data_in(hub, "room.c") == ["old"]

@@ -3,13 +3,13 @@
 import asyncio
 import contextlib
 import ssl
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from uuid import UUID
 
 import certifi
-import httpx
 import pytest
 from oncewire_client import AsyncHub, Hub, Message, Unauthorized, Unavailable
 from oncewire_client._hub import rest, worker
@@ -70,12 +70,41 @@ def test_certificates_are_loaded_once_and_only_for_https(
     assert loads == [1]
 
 
-def test_only_the_applications_own_requests_are_logged(hub, gateway, caplog):
+def test_a_request_is_not_logged(hub, caplog):
     caplog.set_level("INFO")
     hub.publish("room.1", 1)
-    httpx.get(f"{gateway.endpoint}/own", verify=False)
-    [line] = [line for line in caplog.messages if gateway.endpoint in line]
-    assert "/own" in line
+    assert caplog.messages == []
+
+
+def test_only_an_async_hub_imports_aiohttp(gateway, run):
+    script = """
+import sys, oncewire_client
+oncewire_client.Hub("chat").publish("room.1", 1)
+assert "aiohttp" not in sys.modules
+"""
+    connect = gateway.connection_string
+    assert run(sys.executable, "-c", script, ONCEWIRE_CONNECT=connect).wait() == 0
+
+
+def test_an_async_hub_that_is_never_closed_prints_nothing(gateway, run):
+    script = """
+import asyncio, gc
+from oncewire_client import AsyncHub
+
+async def main():
+    await AsyncHub("chat").publish("room.1", "dropped")
+    gc.collect()
+    await hub.publish("room.1", "global")
+    await AsyncHub("chat").publish("room.1", "dropped at the end")
+
+hub = AsyncHub("chat")
+asyncio.run(main())
+asyncio.run(main())
+asyncio.new_event_loop().run_until_complete(main())
+"""
+    connect = gateway.connection_string
+    program = run(sys.executable, "-c", script, ONCEWIRE_CONNECT=connect)
+    assert (program.wait(), program.lines) == (0, [])
 
 
 def test_a_worker_warns_once_of_each_outage(admin, proxy, caplog, monkeypatch):

@@ -12,7 +12,7 @@ from oncewire_client._hub import rest
 from support import attempts_in, until
 
 HEAD = b"HTTP/1.1 202 OK\r\napi-supported-versions: 1\r\ncontent-length: %d\r\n\r\n"
-# Each takes 20 s, which is less than httpx would wait for one read.
+# Each takes 20 s, which is less than an attempt may take at most.
 SILENCE = [b""] * 400
 TRICKLE = [b"x"] * 400
 # On a slow machine, even the attempt to connect may time out.

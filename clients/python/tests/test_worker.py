@@ -74,6 +74,11 @@ def test_each_outcome_is_settled_once_although_responses_are_lost(admin, proxy, 
     assert data_in(admin, "room.out") == [[keys["output"], "jobs", "output", position]]
     assert admin.replay("jobs", [keys["reject"]]) == 1
     count_reaches(admin, "deadLettered", 3)
+    with pytest.raises(TypeError, match="keys must"):
+        admin.purge("jobs", "dead", keys=None)
+    assert admin.purge("jobs", "dead", keys=[]) == 0
+    assert admin.purge("jobs", "dead", keys=[keys["fail"]]) == 1
+    assert admin.get_subscription("jobs")["dead"] == 1
     assert "later 2: returned" in worker.lines
     assert not [line for line in worker.lines if "lease" in line or "settled" in line]
 

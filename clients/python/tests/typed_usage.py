@@ -26,6 +26,9 @@ def blocking(hub: Hub) -> None:
     assert_type(hub.client_url(user="ada"), str)
     hub.revoke_tokens("ada", issued_before=1.5)  # type: ignore[arg-type]
     assert_type(hub.publish("jobs", 1, message_id="a"), bool)
+    assert_type(hub.publish("load", 1, latest=True, ttl_seconds=5), bool | None)
+    hub.publish("load", 1, ttl_seconds="5")  # type: ignore[call-overload]
+    hub.send_to_all(1, latest=True)  # type: ignore[call-arg]
     assert_type(hub.history_after("room"), Iterator[dict[str, Any]])
     hub.put_subscription("jobs", ["jobs"], ack_wait_seconds=5)
     hub.put_subscription("jobs", ["jobs"], ack_wait_seconds="5")  # type: ignore[arg-type]
@@ -42,12 +45,16 @@ async def awaited(hub: AsyncHub) -> None:
         assert_type(await job.stream("answers", ["a"]), bool)
 
     assert_type(await hub.publish("jobs", 1), bool)
+    assert_type(await hub.publish("load", 1, latest=True), bool | None)
     await hub.work("jobs", handle, around=async_hook)
     await hub.work("jobs", lambda job: None)  # type: ignore[arg-type, return-value]
 
 
 async def clients(client: Client, awaited: AsyncClient) -> None:
     assert_type(client.publish("readings", 1, message_id="a"), bool)
+    assert_type(client.publish("readings", 1, latest=True), bool | None)
+    assert_type(await awaited.publish("readings", 1), bool)
+    assert_type(await awaited.publish("readings", 1, latest=True), bool | None)
     assert_type(client.queued + awaited.queued, int)
     client.enqueue("readings", 1, metadata={"a": 1})  # type: ignore[dict-item]
     for command in client.group("commands", rewind=100):

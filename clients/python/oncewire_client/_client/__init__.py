@@ -9,10 +9,12 @@ docs/reference/client-specification.md:
 
     session   opens and resumes a session, and hands each frame to outbox or groups
     outbox    publishes once and in order: ack ids, refusals and tombstones
+    values    says which queued messages a newer one may replace
     groups    keeps the session in its groups: joins, leaves and refusals
     group     reads one of them once and in order: continuations and gaps
     place     says how far a group was read
     link      dials, renews the token, and dials again
+    renewal   says who waits for a new token, and how soon one may be fetched
 
 The other modules are about Python, threads and storage:
 
@@ -21,7 +23,9 @@ The other modules are about Python, threads and storage:
     answer        what it waits for
     engine        the thread that runs the steps
     helpers       the threads that run `get_url` and log handlers for it
-    store, inbox  SQLite, and the messages that wait in it for a reader
+    inbox         the messages that wait for a reader
+    store         the SQLite file, if there is one
+    *_rows        where outbox and inbox keep messages: in that file, or in memory
     socket        one WebSocket, and when it counts as dead
     wire          client URLs, stored frames, and the errors in acks
 """

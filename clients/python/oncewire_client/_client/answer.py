@@ -3,13 +3,11 @@
 import asyncio
 import contextlib
 import copy
-from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
+import math
+from collections.abc import Callable
 
 
-class Answer(Generic[T]):
+class Answer[T]:
     """A future without a lock. A signal handler may call the client at any point, and
     would wait for ever if the engine needed a lock that the interrupted code holds.
     """
@@ -18,7 +16,8 @@ class Answer(Generic[T]):
         self.is_given = False
         self.is_in_doubt = False
         """True once the call has queued a message, which may be sent even if the call fails."""
-        self._wakers: list[Callable[[], object]] = []
+        self.wakers: list[Callable[[], object]] = []
+        """The engine calls these when it gives the answer."""
 
     def give(self, result: T | BaseException) -> None:
         """Only the first result counts."""
@@ -26,7 +25,7 @@ class Answer(Generic[T]):
             return
         self._result = result
         self.is_given = True
-        for wake in self._wakers.copy():
+        for wake in self.wakers.copy():
             # The waiter's event loop may have closed.
             with contextlib.suppress(RuntimeError):
                 wake()
@@ -38,21 +37,27 @@ class Answer(Generic[T]):
             raise copy_of(self._result)
         return self._result
 
-    @contextlib.contextmanager
-    def waking(self, wake: Callable[[], object]) -> Iterator[None]:
-        """Has the engine call `wake` if it gives the answer during the block."""
-        self._wakers.append(wake)
-        try:
-            yield
-        finally:
-            self._wakers.remove(wake)
-
-    async def wait(self) -> T:
+    async def wait(self, seconds: float = math.inf) -> T:
+        """Returns the result, or raises TimeoutError after `seconds`."""
         loop = asyncio.get_running_loop()
-        given = asyncio.Event()
-        with self.waking(lambda: loop.call_soon_threadsafe(given.set)):
+        woken = loop.create_future()
+
+        def wake() -> None:
+            if not woken.done():
+                woken.set_result(None)
+
+        def wake_from_engine() -> None:
+            loop.call_soon_threadsafe(wake)
+
+        timer = None if seconds == math.inf else loop.call_later(seconds, wake)
+        self.wakers.append(wake_from_engine)
+        try:
             if not self.is_given:
-                await given.wait()
+                await woken
+        finally:
+            self.wakers.remove(wake_from_engine)
+            if timer:
+                timer.cancel()
         return self.result()
 
 

@@ -8,7 +8,7 @@ import os
 import time
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Self
+from typing import Any, Literal, Self, Unpack, cast, overload
 
 from .._errors import (
     AccessDenied,
@@ -21,6 +21,7 @@ from .._errors import (
     Unavailable,
 )
 from .._message import Message, from_json, to_json
+from .._signatures import ClientOptions, ClientPublish
 from .._threads import blocking, in_thread, log, run_blocking
 from .answer import Answer
 from .caller import BlockingCaller, Caller, deadline_after
@@ -149,7 +150,7 @@ class AsyncClient:
     program exits. It only logs how many are left.
 
     ```python
-    import httpx
+    import httpx  # pip install httpx
     from oncewire_client import AsyncClient
 
     http = httpx.AsyncClient()
@@ -212,8 +213,9 @@ class AsyncClient:
         self._caller = self._caller_class(self._engine)
         self._readers = weakref.WeakValueDictionary[str, AsyncReader]()
         self._is_closed = False
-        link = Link(self._engine, source, response_seconds)
-        self._engine.start(link.run)
+        self._has_fixed_url = isinstance(source, ClientUrl)
+        self._link = Link(self._engine, source, response_seconds)
+        self._engine.start(self._link.run)
         self._left_at_exit = 0
         self._exit_hook = ExitHook(self._on_exit)
 
@@ -245,6 +247,7 @@ class AsyncClient:
         *,
         message_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
+        latest: bool = False,
     ) -> None:
         """Queues a message for a group, without waiting for the gateway. This also
         works while the client is offline.
@@ -252,6 +255,12 @@ class AsyncClient:
         If the client has a store, the call returns once the message is on the disk. A
         `str` is sent as text, `bytes` as binary data, and any other `data` except
         `None` as JSON. `Message` describes `message_id` and `metadata`.
+
+        Pass `latest=True` if only the group's newest value matters, as with a location
+        on a map. The client sends one such value for each group at a time, and keeps
+        only the newest of the others. The gateway replaces this session's earlier value
+        too, for each member that has not acknowledged it. If such a value fails, the
+        client only logs that.
 
         Raises `QueueFull` if the client has no room for the message. If the message
         fails later, the client logs the failure, and lists the message in `failed`.
@@ -261,11 +270,29 @@ class AsyncClient:
         ```
         """
         message = Message(group, data, message_id=message_id, metadata=metadata)
-        frame = encode_publish(message)
-        await self._caller.call(lambda: self._session.outbox.add(frame))
+        frame = encode_publish(message, latest)
+        latest_of = _plain_name(group) if latest else None
+        await self._caller.call(
+            lambda: self._session.outbox.add(frame, latest_of=latest_of)
+        )
         if self._engine.helpers.is_exiting:
             # The caller may be a later exit hook, such as that of `logging`.
             self._on_exit()
+
+    @overload
+    async def publish(
+        self,
+        group: str,
+        data: Any,
+        *,
+        latest: Literal[False] = False,
+        **options: Unpack[ClientOptions],
+    ) -> bool: ...
+
+    @overload
+    async def publish(
+        self, group: str, data: Any, *, latest: bool, **options: Unpack[ClientOptions]
+    ) -> bool | None: ...
 
     async def publish(
         self,
@@ -274,13 +301,15 @@ class AsyncClient:
         *,
         message_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
-    ) -> bool:
+        latest: bool = False,
+    ) -> bool | None:
         """Publishes a message to a group, and waits for the gateway's answer.
 
         The arguments and the queue are those of `enqueue`. Returns `True` if the
         message is published. Returns `False` if the gateway's answer shows that the hub
         already had a message with this `message_id`. If the client had to resend the
-        message, the answer can't show that, and the result is `True`.
+        message, the answer can't show that, and the result is `True`. With `latest`,
+        the result is `None` if a newer value has replaced this one before it was sent.
 
         The message is not published if you get one of these errors:
 
@@ -307,12 +336,13 @@ class AsyncClient:
         ```
         """
         message = Message(group, data, message_id=message_id, metadata=metadata)
-        frame = encode_publish(message)
-        outcome: Answer[bool] = self._engine.expect()
+        frame = encode_publish(message, latest)
+        latest_of = _plain_name(group) if latest else None
+        outcome: Answer[bool | None] = self._engine.expect()
 
         def add() -> None:
             try:
-                self._session.outbox.add(frame, outcome)
+                self._session.outbox.add(frame, outcome, latest_of)
             except QueueFull as error:
                 self._engine.store.answer(outcome, error)
 
@@ -333,8 +363,8 @@ class AsyncClient:
                 self._engine.post(give_up)
 
     async def flush(self, timeout: float | None = None) -> None:
-        """Waits until each message that is queued now has been published, or has moved
-        to `failed`.
+        """Waits until each message that is queued now has been published, has failed,
+        or was replaced by a newer `latest` value.
 
         Raises `TimeoutError` after `timeout` seconds, and the messages then stay in the
         queue. By default, there is no time limit.
@@ -351,6 +381,37 @@ class AsyncClient:
             await self._caller.wait(flushed, deadline)
         finally:
             self._engine.post(lambda: self._session.outbox.flushes.pop(flushed, None))
+
+    async def refresh_token(self) -> None:
+        """Calls `get_url` for a new token, and waits until the gateway has applied it.
+
+        Call this method after your server has changed the client's permissions. The
+        client keeps its session. Calls at the same time share the work.
+
+        Raises `Unauthorized` if the gateway refuses the token, and `Unavailable` if
+        `get_url` fails, the new URL can't connect, or the gateway has not answered
+        within `retry_seconds`. The session then keeps its old token. Raises `Closed` or
+        `AccessDenied` if the client has stopped, and `RuntimeError` if it has only a
+        fixed URL.
+
+        ```python
+        await client.refresh_token()
+        await client.publish("tickets.17", "I am on it")
+        ```
+        """
+        if self._has_fixed_url:
+            raise RuntimeError(
+                "refresh_token needs a get_url function, not a fixed URL"
+            )
+        refreshes = self._link.refreshes
+        applied = self._engine.expect()
+        try:
+            self._engine.post(lambda: refreshes.add(applied))
+            await self._caller.wait(applied, deadline_after(self._retry_seconds))
+        except TimeoutError:
+            raise Unavailable("The gateway has not confirmed a new token.") from None
+        finally:
+            self._engine.post(lambda: refreshes.discard(applied))
 
     async def failed(self) -> list[AsyncFailedMessage]:
         """Lists the enqueued messages that have failed, oldest first.
@@ -403,14 +464,12 @@ class AsyncClient:
             print(command.data)
         ```
         """
-        # The store keeps names in UTF-8, and uses the empty one for `messages()`.
-        if not isinstance(name, str) or not name.encode():
-            raise ValueError("a group's name must be a string that is not empty")
+        name = _plain_name(name)
         start = None if rewind is None else str(rewind)
         state = None if metadata is None else dict(metadata)
         # The engine gets plain copies, because methods of the application's types must
         # not run in its thread. This also raises for what JSON can't express.
-        name, start, state = from_json(to_json([name, start, state]))
+        start, state = from_json(to_json([start, state]))
 
         def join() -> None:
             self._session.groups.open(name, start, state)
@@ -579,6 +638,14 @@ class _NeverSuspending(AsyncClient):
         return lambda: asyncio.wrap_future(self._engine.helpers.run(ask))
 
 
+def _plain_name(group: str) -> str:
+    """Checks a group's name, and copies it, because it may be of a subclass of `str`."""
+    # The store keeps names in UTF-8, and uses the empty one for `messages()`.
+    if not isinstance(group, str) or not group.encode():
+        raise ValueError("a group's name must be a string that is not empty")
+    return str(from_json(to_json(group)))
+
+
 async def _url_or_problem(call: Callable[[], Awaitable[object]]) -> ClientUrl | str:
     """Returns the URL from `get_url`, or the text of its error. The engine's thread
     must not make that text, because `__str__` may be the application's code.
@@ -607,7 +674,7 @@ class Client:
     its queued messages when your program exits, for as long as `close` would.
 
     ```python
-    import httpx
+    import httpx  # pip install httpx
     from oncewire_client import Client
 
     def get_url() -> str:
@@ -660,7 +727,8 @@ class Client:
         )
 
     enqueue = blocking(AsyncClient.enqueue)
-    publish = blocking(AsyncClient.publish)
+    publish = cast(ClientPublish, blocking(AsyncClient.publish))
+    refresh_token = blocking(AsyncClient.refresh_token)
     flush = blocking(AsyncClient.flush)
     close = blocking(AsyncClient.close)
 

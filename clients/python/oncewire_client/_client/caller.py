@@ -3,18 +3,14 @@ a `BlockingCaller`, which blocks its thread wherever a `Caller` would suspend it
 """
 
 import asyncio
-import contextlib
 import math
 import sqlite3
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from .answer import Answer
 from .engine import Engine
-
-T = TypeVar("T")
 
 # On Windows, Ctrl-C does not interrupt the wait for a lock.
 BLOCK_SECONDS_MAX = 0.25
@@ -27,17 +23,15 @@ class Caller:
         self.engine = engine
         self._direct_calls = 0
 
-    async def wait(self, answer: Answer[T], deadline: float = math.inf) -> T:
+    async def wait[T](self, answer: Answer[T], deadline: float = math.inf) -> T:
         """Returns the answer's result, or raises TimeoutError at the deadline."""
-        seconds = None if deadline == math.inf else deadline - time.monotonic()
-        async with asyncio.timeout(seconds):
-            return await answer.wait()
+        return await answer.wait(deadline - time.monotonic())
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         """Runs `function` in a step, and returns once its effect is on the disk."""
         return await self.wait(self.engine.submit(function))
 
-    async def call_directly(self, function: Callable[[], T]) -> T:
+    async def call_directly[T](self, function: Callable[[], T]) -> T:
         """Runs `function` in this thread unless a step is under way. That saves a reader
         a sync and two thread switches for each message. Ctrl-C may interrupt it anywhere.
         """
@@ -56,7 +50,7 @@ class Caller:
             await self._pass_turn()
         return result
 
-    async def _call_before_pause(self, function: Callable[[], T]) -> T:
+    async def _call_before_pause[T](self, function: Callable[[], T]) -> T:
         """The reader can only use a pause that follows the step with its answer."""
 
         def in_step() -> T:
@@ -70,20 +64,30 @@ class Caller:
 
 
 class BlockingCaller(Caller):
-    async def wait(self, answer: Answer[T], deadline: float = math.inf) -> T:
+    async def wait[T](self, answer: Answer[T], deadline: float = math.inf) -> T:
         if self.engine.helpers.is_engine_thread():
             # The garbage collector may call a `__del__` method in any thread.
             raise RuntimeError("the client's own thread can't wait for the client")
         given = threading.Lock()
         given.acquire()
-        with answer.waking(given.release), contextlib.ExitStack() as afterwards:
-            # This thread has the lock if a signal handler has interrupted `call_directly`.
-            with contextlib.suppress(RuntimeError):
-                self.engine.step_lock.release()
-                afterwards.callback(self.engine.step_lock.acquire)
+        answer.wakers.append(given.release)
+        # This thread has the lock if a signal handler has interrupted `call_directly`.
+        had_step_lock = self._release_step_lock()
+        try:
             while not answer.is_given and (seconds := deadline - time.monotonic()) > 0:
                 given.acquire(timeout=min(seconds, BLOCK_SECONDS_MAX))
+        finally:
+            if had_step_lock:
+                self.engine.step_lock.acquire()
+            answer.wakers.remove(given.release)
         return answer.result()
+
+    def _release_step_lock(self) -> bool:
+        try:
+            self.engine.step_lock.release()
+        except RuntimeError:
+            return False
+        return True
 
     async def _pass_turn(self) -> None:
         pass

@@ -15,7 +15,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from .._errors import (
     AccessDenied,
@@ -29,9 +29,7 @@ from .._threads import in_thread
 from .answer import Answer, copy_of
 from .helpers import Helpers, log_later, require_native_threads
 from .session import Session
-from .store import Store
-
-T = TypeVar("T")
+from .store import FileStore, Store
 
 # An idle client runs a step this often, to retry requests and sync the readers' progress.
 IDLE_SECONDS = 0.25
@@ -54,17 +52,17 @@ class EventLoop(asyncio.SelectorEventLoop):
 class Engine:
     def __init__(self, path: str | os.PathLike[str] | None, queue_max: int) -> None:
         require_native_threads()
-        if path is not None and os.fspath(path) == ":memory:":
-            path = None
-        self.is_durable = path is not None
-        self.store = Store(path)
+        if path is None or os.fspath(path) == ":memory:":
+            self.store = Store()
+        else:
+            self.store = FileStore(path)
+        self.is_durable = self.store.is_durable
         try:
             self.session = Session(self.store, queue_max)
         except (sqlite3.Error, ValueError, TypeError, AttributeError) as error:
             self.store.close()
             raise StoreError(f"The store {path} is damaged: {error}.") from error
         self.outgoing: asyncio.Queue[bytes] = asyncio.Queue()
-        self.stepped = asyncio.Event()
         self.error: BaseException | None = None
         """Why the client has stopped."""
         self.ended: Answer[None] = Answer()
@@ -80,6 +78,8 @@ class Engine:
         self._has_actions = asyncio.Event()
         self._is_waking = False
         self._is_closing = False
+        self._ack_timer: asyncio.TimerHandle | None = None
+        self._watches: dict[asyncio.Event, Callable[[], bool]] = {}
         self._answers = weakref.WeakValueDictionary[int, Answer[Any]]()
 
     # For any thread
@@ -120,7 +120,7 @@ class Engine:
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._has_actions.set)
 
-    def submit(self, function: Callable[[], T]) -> Answer[T]:
+    def submit[T](self, function: Callable[[], T]) -> Answer[T]:
         """Runs `function` in the next step, and answers after the commit."""
         answer = self.expect()
 
@@ -134,7 +134,7 @@ class Engine:
         self.post(action)
         return answer
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         return await self.submit(function).wait()
 
     def _check_process(self) -> None:
@@ -142,6 +142,22 @@ class Engine:
             raise RuntimeError("a client can't be used after a fork")
 
     # The engine's thread
+
+    def post_here(self, action: Callable[[], object]) -> None:
+        """Like `post`, but it saves the system calls that wake another thread."""
+        self._actions.append(action)
+        self._has_actions.set()
+
+    async def step_with(self, condition: Callable[[], bool]) -> None:
+        """Waits for a step after which `condition` holds. That may change again before
+        the caller goes on.
+        """
+        has_held = asyncio.Event()
+        self._watches[has_held] = condition
+        try:
+            await has_held.wait()
+        finally:
+            del self._watches[has_held]
 
     def _serve(self, link: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self.helpers.mark_engine_thread()
@@ -207,7 +223,8 @@ class Engine:
         """If a disk is full or fails, the client goes on as a new one would: from the
         last commit, and with a new socket. Any other error stops it.
         """
-        tasks = [asyncio.create_task(link()), asyncio.create_task(self._run_steps())]
+        loops = [link(), self._run_steps(), self._request_idle_steps()]
+        tasks = [asyncio.create_task(loop) for loop in loops]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         error = typed(done.pop().exception() or Closed("The client is closed."))
         if self._is_closing or not isinstance(error, StoreError):
@@ -219,19 +236,34 @@ class Engine:
         await asyncio.gather(*others, return_exceptions=True)
         return error
 
+    async def _request_idle_steps(self) -> None:
+        while True:
+            await asyncio.sleep(IDLE_SECONDS)
+            self._has_actions.set()
+
     async def _run_steps(self) -> None:
         while not self._is_closing:
-            timer = self._loop.call_later(IDLE_SECONDS, self._has_actions.set)
             await self._has_actions.wait()
-            timer.cancel()
             self._has_actions.clear()
             began = time.monotonic()
             self._step()
+            self._schedule_sequence_ack()
             if self.has_waiting_reader:
                 # Otherwise steady traffic would keep the store locked all the time.
                 self.has_waiting_reader = False
                 await asyncio.sleep(READERS_SHARE * (time.monotonic() - began))
         self._step()
+
+    def _schedule_sequence_ack(self) -> None:
+        """Until the next idle step, a burst would take up the session's outbox."""
+        due_at = self.session.sequence_ack_due_at
+        if due_at is not None and self._ack_timer is None:
+            seconds = due_at - time.monotonic()
+            self._ack_timer = self._loop.call_later(seconds, self._on_ack_timer)
+
+    def _on_ack_timer(self) -> None:
+        self._ack_timer = None
+        self._has_actions.set()
 
     def _step(self) -> None:
         # Set before the lock is taken, so that a reader does not block on it unnoticed.
@@ -252,11 +284,15 @@ class Engine:
         self.store.release_answers()
         for frame in frames:
             self.outgoing.put_nowait(frame)
-        self.stepped.set()
-        self.stepped.clear()
+        for has_held, condition in self._watches.items():
+            if condition():
+                has_held.set()
 
     def _roll_back(self) -> None:
         """Memory is ahead of the disk after a failed step, and no reader may see that."""
+        if not isinstance(self.store, FileStore):
+            # Only a StoreError lets the client go on, so it is about to stop.
+            return
         try:
             self.store.roll_back()
             self.session.load()

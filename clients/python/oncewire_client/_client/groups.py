@@ -65,6 +65,8 @@ class Groups:
         self.forbidden: set[str] = set()
         """The groups that get a second try after a resume, which may bring new rights."""
         self._second_tries: set[str] = set()
+        self.token_problem: str | None = None
+        """Why the second tries have to do without a new token."""
         self._rejoined: set[str] = set()
         """The groups without history that were left and joined since the last message."""
 
@@ -224,9 +226,9 @@ class Groups:
 
     def is_pacing(self) -> bool:
         """True while requests wait for their turn under `SLOW_JOINS_MAX`."""
-        return self._joins_max == SLOW_JOINS_MAX and bool(self._unsent())
+        return self._joins_max == SLOW_JOINS_MAX and bool(self.unsent())
 
-    def _unsent(self) -> set[str]:
+    def unsent(self) -> set[str]:
         """Returns the groups whose request waits only for room."""
         busy = {*self.in_flight.values(), *self.postponed, *self.forbidden}
         return self._due - busy
@@ -234,7 +236,7 @@ class Groups:
     def due(self, frame_bytes_max: int) -> list[bytes]:
         """Returns the joins and leaves to send after this step's commit."""
         frames = []
-        for name in sorted(self._unsent()):
+        for name in sorted(self.unsent()):
             if len(self.in_flight) >= self._joins_max:
                 break
             group = self._edit(name)
@@ -277,6 +279,9 @@ class Groups:
                 group.enter(self._inbox)
         elif error == "Forbidden" and name not in self._second_tries:
             self.forbidden.add(name)
+        elif error == "Forbidden" and self.token_problem:
+            reason = f"{reason.removesuffix('.')}. {self.token_problem}"
+            self._refuse(group, error, reason)
         else:
             self._refuse(group, error, reason)
 
@@ -382,7 +387,7 @@ class Groups:
             group.on_dropped()
             return False
         self._note_who_added(group)
-        epoch = Place.parse(self._position).epoch
+        epoch, _, _ = self._position.partition(".")
         is_new = group.accepts(message, epoch, self._inbox)
         if group.will_continue(group.name in self._named):
             self._due.add(group.name)

@@ -10,11 +10,8 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from .._threads import Pool, in_thread, log, pending, resolve
-
-T = TypeVar("T")
 
 # How long `close` waits for a log handler.
 LAST_LOG_SECONDS = 5
@@ -44,7 +41,7 @@ class Helpers:
     def is_engine_thread(self) -> bool:
         return _current() is self
 
-    def run(self, function: Callable[[], T]) -> Future[T]:
+    def run[T](self, function: Callable[[], T]) -> Future[T]:
         """Uses a new thread if it can, so that a call that hangs holds up no other."""
         if not self.is_exiting:
             with contextlib.suppress(RuntimeError):

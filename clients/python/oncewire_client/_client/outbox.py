@@ -7,6 +7,9 @@
 The *window* is the oldest messages of the queue, and only those are sent. The gateway
 executes each ack id of a session once, so a new socket can send the whole window again.
 If the session is lost, its tombstone says which ids were executed.
+
+The window has one *value* (a message with `latest`) of a group at a time. A value that
+waits outside the window is dropped when the group's next value is queued.
 """
 
 import logging
@@ -17,7 +20,9 @@ from dataclasses import dataclass
 from .._errors import OutcomeUnknown, QueueFull, Unavailable
 from .answer import Answer
 from .helpers import log_later
+from .outbox_rows import Failure, rows_in
 from .store import Store
+from .values import Values
 from .wire import (
     BAD_FRAME,
     DAMAGED,
@@ -34,9 +39,8 @@ from .wire import (
 WINDOW_MAX = 100
 WINDOW_BYTES_MAX = 2 * 1024 * 1024
 ACK_ID_MAX = 2**52
-ACK_ID_BYTES_MAX = len(with_ack_id(b"}", ACK_ID_MAX))
-# The SQL that reads a frame. Damage can turn the column into NULL, a number or text.
-FRAME_AS_BYTES = "CAST(ifnull(frame, '') AS BLOB)"
+# How much longer `with_ack_id` can make a frame.
+ACK_ID_BYTES_MAX = len(with_ack_id(b"}", ACK_ID_MAX)) - len(b"}")
 
 
 @dataclass
@@ -52,6 +56,7 @@ class Outbox:
         self, store: Store, queue_max: int, next_ack_id: Callable[[], int]
     ) -> None:
         self._store = store
+        self._rows = rows_in(store)
         self._queue_max = queue_max
         self._next_ack_id = next_ack_id
         self.window: dict[int, Publish] = {}
@@ -60,16 +65,13 @@ class Outbox:
         """The ack ids that this socket has carried, and not answered."""
         self._rejected: set[int] = set()
         """The ack ids that were in flight when a socket was closed for a bad frame."""
-        for id_, ack_id, frame in store.execute(
-            f"SELECT id, ack_id, {FRAME_AS_BYTES} FROM outbox ORDER BY id LIMIT ?",
-            [WINDOW_MAX],
-        ):
+        for id_, ack_id, frame in self._rows.oldest(WINDOW_MAX):
             if ack_id is not None:
                 self.window[ack_id] = Publish(id_, frame)
-        self.queued: int = store.execute("SELECT count(*) FROM outbox").fetchone()[0]
-        self.failures: int = store.execute("SELECT count(*) FROM failed").fetchone()[0]
+        self.queued, self.failures = self._rows.counts()
         self._last_executed: int = store.load("outbox").get("last_executed", 0)
-        self._publishers: dict[int, Answer[bool]] = {}
+        self._values = Values(store)
+        self._publishers: dict[int, Answer[bool | None]] = {}
         self.flushes: dict[Answer[None], int] = {}
         """Each waiting `flush`, and the id of the last message that it waits for."""
         self._is_window_checked = False
@@ -82,18 +84,35 @@ class Outbox:
 
     # The application's calls
 
-    def add(self, frame: bytes, publisher: Answer[bool] | None = None) -> None:
-        if self.count >= self._queue_max:
-            raise QueueFull(f"The store has {self.count} queued or failed messages.")
+    def add(
+        self,
+        frame: bytes,
+        publisher: Answer[bool | None] | None = None,
+        latest_of: str | None = None,
+    ) -> None:
+        """`latest_of` is the message's group, if the message is a value."""
         if not self._store.has_room(len(frame)):
             raise QueueFull("The store's disk is nearly full.")
-        row = self._store.execute("INSERT INTO outbox (frame) VALUES (?)", [frame])
+        has_replaced = latest_of is not None and self._drop_waiting_value(latest_of)
+        if self.count >= self._queue_max and not has_replaced:
+            raise QueueFull(f"The store has {self.count} queued or failed messages.")
+        id_ = self._rows.append(frame)
         self.queued += 1
-        if publisher and row.lastrowid:
+        if latest_of is not None:
+            self._values.add(id_, latest_of)
+        if publisher:
             publisher.is_in_doubt = True
-            self._publishers[row.lastrowid] = publisher
+            self._publishers[id_] = publisher
 
-    def give_up(self, publisher: Answer[bool]) -> None:
+    def _drop_waiting_value(self, group: str) -> bool:
+        id_ = self._values.newest.get(group)
+        if id_ is None or not self._withdraw(id_):
+            return False
+        if publisher := self._publishers.pop(id_, None):
+            self._store.answer(publisher, None)
+        return True
+
+    def give_up(self, publisher: Answer[bool | None]) -> None:
         """Answers a `publish` now, and withdraws its message unless that was sent."""
         ids = (id_ for id_, other in self._publishers.items() if other is publisher)
         if (id_ := next(ids, None)) is None:
@@ -113,32 +132,31 @@ class Outbox:
                 self._store.answer(publisher, error)
 
     def _withdraw(self, id_: int) -> bool:
-        deleted = self._store.execute(
-            "DELETE FROM outbox WHERE id = ? AND ack_id IS NULL", [id_]
-        )
-        self.queued -= deleted.rowcount
-        return deleted.rowcount > 0
+        if not self._rows.delete_unsent(id_):
+            return False
+        self.queued -= 1
+        self._values.discard(id_)
+        return True
 
     def flush(self, waiter: Answer[None]) -> None:
-        [newest] = self._store.execute("SELECT max(id) FROM outbox").fetchone()
+        newest = self._rows.newest_id()
         if newest is None:
             self._store.answer(waiter)
         else:
             self.flushes[waiter] = newest
 
-    def failed(self) -> list[tuple[int, str, str, bytes]]:
-        query = f"SELECT id, error, reason, {FRAME_AS_BYTES} FROM failed ORDER BY id"
-        return self._store.execute(query).fetchall()
+    def failed(self) -> list[Failure]:
+        return self._rows.failures()
 
     def retry(self, id_: int) -> None:
-        self.queued += self._store.execute(
-            "INSERT INTO outbox (frame) SELECT frame FROM failed WHERE id = ?", [id_]
-        ).rowcount
-        self.discard(id_)
+        if (frame := self._rows.pop_failure(id_)) is not None:
+            self.failures -= 1
+            self._rows.append(frame)
+            self.queued += 1
 
     def discard(self, id_: int) -> None:
-        deleted = self._store.execute("DELETE FROM failed WHERE id = ?", [id_])
-        self.failures -= deleted.rowcount
+        if self._rows.pop_failure(id_) is not None:
+            self.failures -= 1
 
     # The protocol
 
@@ -224,7 +242,7 @@ class Outbox:
     def save(self) -> None:
         self._store.save("outbox", "last_executed", self._last_executed)
         for waiter, newest in list(self.flushes.items()):
-            [oldest] = self._store.execute("SELECT min(id) FROM outbox").fetchone()
+            oldest = self._rows.oldest_id()
             if oldest is None or oldest > newest:
                 del self.flushes[waiter]
                 self._store.answer(waiter)
@@ -239,39 +257,52 @@ class Outbox:
                 self._fail(self.window.pop(ack_id), "Unknown", DAMAGED)
 
     def _fill_window(self, frame_bytes_max: int) -> None:
+        if self.queued == len(self.window):
+            return
         size = sum(len(publish.frame) for publish in self.window.values())
         newest = max((publish.id for publish in self.window.values()), default=0)
         while len(self.window) < WINDOW_MAX and size < WINDOW_BYTES_MAX:
-            row = self._store.execute(
-                f"SELECT id, {FRAME_AS_BYTES} FROM outbox WHERE id > ? ORDER BY id LIMIT 1",
-                [newest],
-            ).fetchone()
+            row = self._rows.first_after(newest)
             if row is None:
                 return
             publish = Publish(*row)
+            if self._waits_for_earlier_value(publish):
+                return
             newest = publish.id
-            if not is_publish(publish.frame):
+            # Only a file can damage a frame, and the check costs as much as the rest.
+            if self._store.is_durable and not is_publish(publish.frame):
                 self._fail(publish, "BadRequest", DAMAGED)
-            elif len(with_ack_id(publish.frame, ACK_ID_MAX)) > frame_bytes_max:
+            elif len(publish.frame) + ACK_ID_BYTES_MAX > frame_bytes_max:
                 reason = f"The gateway's message_bytes_max is {frame_bytes_max}."
                 self._fail(publish, "BadRequest", reason)
             else:
                 size += len(publish.frame)
                 self._add_to_window(publish)
 
+    def _waits_for_earlier_value(self, publish: Publish) -> bool:
+        groups = self._values.groups
+        if publish.id not in groups:
+            return False
+        in_window = (groups.get(other.id) for other in self.window.values())
+        return groups[publish.id] in in_window
+
     def _add_to_window(self, publish: Publish) -> None:
         ack_id = self._next_ack_id()
         self.window[ack_id] = publish
-        self._store.execute(
-            "UPDATE outbox SET ack_id = ? WHERE id = ?", [ack_id, publish.id]
-        )
+        self._rows.set_ack_id(publish.id, ack_id)
 
     def _succeed(self, publish: Publish, is_new: bool) -> None:
         self._last_executed = max(self._last_executed, publish.id)
         self._finish(publish, is_new)
 
     def _fail(self, publish: Publish, error: str, reason: str) -> None:
-        if publish.id not in self._publishers:
+        is_awaited = publish.id in self._publishers
+        if not is_awaited and publish.id in self._values.groups:
+            # A retry from `failed` could publish this value after a newer one.
+            text = "A latest value for %s has failed, and is dropped. %s: %s"
+            group = self._values.groups[publish.id]
+            log_later(logging.WARNING, text, group, error, reason)
+        elif not is_awaited:
             fields = parse_message(publish.frame) or {}
             log_later(
                 logging.WARNING,
@@ -280,15 +311,13 @@ class Outbox:
                 error,
                 reason,
             )
-            self._store.execute(
-                "INSERT INTO failed VALUES (?, ?, ?, ?)",
-                [publish.id, error, reason, publish.frame],
-            )
+            self._rows.add_failure((publish.id, error, reason, publish.frame))
             self.failures += 1
         self._finish(publish, error_of(error, reason))
 
     def _finish(self, publish: Publish, outcome: bool | Exception) -> None:
-        self._store.execute("DELETE FROM outbox WHERE id = ?", [publish.id])
+        self._rows.delete(publish.id)
         self.queued -= 1
+        self._values.discard(publish.id)
         if publisher := self._publishers.pop(publish.id, None):
             self._store.answer(publisher, outcome)

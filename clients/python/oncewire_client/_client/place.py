@@ -14,11 +14,11 @@ class Place(NamedTuple):
     part: int = ALL_PARTS
 
     @classmethod
-    def parse(cls, position: str) -> "Place":
+    def parse(cls, position: str) -> Place:
         epoch, revision = position.split(".")
         return cls(epoch, int(revision))
 
-    def is_before(self, later: "Place") -> bool:
+    def is_before(self, later: Place) -> bool:
         """A new epoch uses the old revisions for other messages, so all of it is new."""
         return self.epoch != later.epoch or self < later
 

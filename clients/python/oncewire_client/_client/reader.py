@@ -4,17 +4,17 @@ import inspect
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from .._errors import Closed, Refused, StoreError
 from .._message import MESSAGE_ID_KEY
 from .._threads import blocking, run_blocking
 from .answer import Answer
 from .caller import Caller, deadline_after
-from .inbox import DIRECT, Entry
-from .wire import Frame, parse_message
+from .inbox import DIRECT
+from .inbox_rows import Entry
+from .wire import Frame
 
-T = TypeVar("T")
 OnGap = Callable[[], object]
 
 # A reader syncs its progress before it returns the next message. Only a handler that is
@@ -141,7 +141,7 @@ class AsyncReader:
     def __init__(
         self,
         caller: Caller,
-        readers: "weakref.WeakValueDictionary[str, AsyncReader]",
+        readers: weakref.WeakValueDictionary[str, AsyncReader],
         name: str,
         on_gap: OnGap | None,
         join: Callable[[], None] = lambda: None,
@@ -155,10 +155,11 @@ class AsyncReader:
         self.is_removed: bool = False
         """Whether the latest gap says that the client is out of the group.
 
-        Read it in `on_gap`. It is `True` if your server has removed the client, or had
-        added only a session that is now lost. The reader then stays open. It is also
-        `True` if the client has lost its permission, and the reader then raises
-        `Refused`. When the client is in the group again, a gap with `False` follows.
+        Read it in `on_gap`. It is `True` if your server has removed the client, or if
+        the client has lost the session that your server added to the group. The reader
+        then stays open. It is also `True` if the client has lost its permission, and
+        the reader then raises `Refused`. When the client is in the group again, a gap
+        with `False` follows.
         """
         self._caller = caller
         self._session = caller.engine.session
@@ -286,7 +287,7 @@ class AsyncReader:
                 self._processed = self._in_hand or self._processed
                 entry = await self._until(self._take, deadline)
                 # A damaged message is a gap too.
-                fields = parse_message(entry.frame)
+                fields = self._session.inbox.parse(entry)
                 if fields is None:
                     await self._report_gap(entry)
                 self._in_hand = entry
@@ -305,12 +306,11 @@ class AsyncReader:
             self._session.groups.raise_if_refused(self._name)
         return entry
 
-    async def _until(self, look: Callable[[], T | None], deadline: float) -> T:
+    async def _until[T](self, look: Callable[[], T | None], deadline: float) -> T:
         """Returns the first true result of `look`, which it calls after each change."""
         engine = self._caller.engine
 
-        # Without the quotes, Python would build this type for each message.
-        def look_or_watch() -> "T | Answer[None]":
+        def look_or_watch() -> T | Answer[None]:
             # The watch begins first, because a signal handler can let a step run here.
             watchers = self._session.inbox.watchers
             change = watchers.get(self._name)
@@ -411,10 +411,11 @@ class Reader:
     def is_removed(self) -> bool:
         """Whether the latest gap says that the client is out of the group.
 
-        Read it in `on_gap`. It is `True` if your server has removed the client, or had
-        added only a session that is now lost. The reader then stays open. It is also
-        `True` if the client has lost its permission, and the reader then raises
-        `Refused`. When the client is in the group again, a gap with `False` follows.
+        Read it in `on_gap`. It is `True` if your server has removed the client, or if
+        the client has lost the session that your server added to the group. The reader
+        then stays open. It is also `True` if the client has lost its permission, and
+        the reader then raises `Refused`. When the client is in the group again, a gap
+        with `False` follows.
         """
         return self._async.is_removed
 

@@ -12,7 +12,8 @@ from .._errors import AccessDenied
 from .._message import to_json
 from .groups import Groups
 from .helpers import log_later
-from .inbox import DIRECT, Entry, Inbox
+from .inbox import DIRECT, Inbox
+from .inbox_rows import Entry
 from .outbox import Outbox
 from .store import Store
 from .wire import ClientUrl, Frame
@@ -22,6 +23,9 @@ from .wire import ClientUrl, Frame
 RESTART_ID_GAP = 2**24
 # A lost session can leave a gap in many groups. Those within this time make one warning.
 GAP_BURST_SECONDS = 5
+# Without a file, whose sync costs far more, a `sequenceAck` is a large part of the cost
+# of a message. So such a client waits this long after one before it sends the next.
+SEQUENCE_ACK_SECONDS = 0.025
 
 SESSION_LOST = (
     "The session %s is lost, with any messages to its user or connection. To recover"
@@ -29,7 +33,7 @@ SESSION_LOST = (
 )
 REMOVED = (
     "The client is out of %s, and perhaps of other groups. Your server has removed it, or"
-    " had added only a session that is now lost"
+    " the session that your server added is lost"
 )
 GAP = (
     "Messages to %s may be missing, and perhaps to other groups. Reload your data in"
@@ -70,6 +74,7 @@ class Session:
         self._store = store
         self._queue_max = queue_max
         self._warned_of_gap_at = -math.inf
+        self._next_sequence_ack_at = -math.inf
         self._has_reader = False
         self._unreported_loss: str | None = None
         """The id of a lost session whose warning waits for the first reader."""
@@ -90,12 +95,18 @@ class Session:
         self.is_attached = False
         """True while a socket has the session."""
         self.wants_rights = False
-        """True from a `Forbidden` until the link has fetched a new token."""
+        """True from a `Forbidden` or `refresh_token` until the link has a new token."""
         self._owes_sequence_ack = False
 
     @property
     def connection_id(self) -> str | None:
         return self.state.keys["awps_connection_id"] if self.state.keys else None
+
+    @property
+    def sequence_ack_due_at(self) -> float | None:
+        """When a step must send the `sequenceAck` that waits, by `time.monotonic`."""
+        is_waiting = self._owes_sequence_ack and self.is_attached
+        return self._next_sequence_ack_at if is_waiting else None
 
     def check_owner(self, url: ClientUrl) -> None:
         self.state.owner = self.state.owner or url.owner
@@ -183,18 +194,29 @@ class Session:
         return frames
 
     def _due(self) -> list[bytes]:
-        frames = []
-        if self._owes_sequence_ack:
-            self._owes_sequence_ack = False
-            ack = {"type": "sequenceAck", "sequenceId": self.state.sequence_id}
-            frames.append(to_json(ack))
+        requests = []
+        if not self.wants_rights:
+            requests = self.groups.due(self.state.frame_bytes_max)
+        # The rewind of a join needs the room that the ack frees in the session's outbox.
+        frames = self._due_sequence_ack(is_urgent=bool(requests))
+        # Joins go first, so that a reader gets the replies to what is published next.
+        frames += requests
         if self.wants_rights:
             return frames
-        # Joins go first, so that a reader gets the replies to what is published next.
-        frames += self.groups.due(self.state.frame_bytes_max)
         if not self.state.predecessor and not self.groups.is_pacing():
             frames += self.outbox.due(self.state.frame_bytes_max)
         return frames
+
+    def _due_sequence_ack(self, is_urgent: bool) -> list[bytes]:
+        if not self._owes_sequence_ack:
+            return []
+        now = time.monotonic()
+        may_wait = not is_urgent and not self._store.is_durable
+        if may_wait and now < self._next_sequence_ack_at:
+            return []
+        self._owes_sequence_ack = False
+        self._next_sequence_ack_at = now + SEQUENCE_ACK_SECONDS
+        return [to_json({"type": "sequenceAck", "sequenceId": self.state.sequence_id})]
 
     def _on_connected(self, frame: Frame) -> None:
         lost = self.state
@@ -252,6 +274,7 @@ class Session:
         if is_new and "stream" not in message:
             key = f"{self.connection_id}.{message['sequenceId']}"
             self.inbox.add(name, key, encoded)
+            self.inbox.keep_parsed(key, message, len(encoded))
 
     def _next_ack_id(self) -> int:
         self.state.ack_id += 1

@@ -4,8 +4,9 @@ The watchdog counts ticks instead of reading a clock. Otherwise it would drop a 
 socket whenever the machine wakes from sleep.
 """
 
+import asyncio
 import logging
-from typing import cast
+from typing import Any, cast
 from urllib.parse import urlsplit
 
 from websockets.asyncio.client import ClientConnection, connect
@@ -18,6 +19,7 @@ SUBPROTOCOL = Subprotocol("json.reliable.webpubsub.azure.v1")
 PING = b'{"type":"ping"}'
 # After this time, the host's next address is tried too, as RFC 8305 recommends.
 NEXT_ADDRESS_SECONDS = 0.25
+READ_BYTES = 256 * 1024
 
 # The ticks in `response_seconds`.
 RESPONSE_TICKS = 5
@@ -34,13 +36,23 @@ _library_log.setLevel(logging.INFO)
 divert_records(_library_log)
 
 
-class Socket(ClientConnection):
-    has_received = False
-    """Set by any byte, so that a slow download does not count as silence."""
+class Socket(ClientConnection, asyncio.BufferedProtocol):
+    """Has its own buffer. asyncio would allocate a large one for each read, which can
+    take three system calls.
+    """
 
-    def data_received(self, data: bytes) -> None:
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.has_received = False
+        """Set by any byte, so that a slow download does not count as silence."""
+        self._read_buffer = memoryview(bytearray(READ_BYTES))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
         self.has_received = True
-        super().data_received(data)
+        self.data_received(bytes(self._read_buffer[:nbytes]))
 
 
 async def dial(address: str, seconds: float) -> Socket:

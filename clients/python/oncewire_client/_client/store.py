@@ -1,4 +1,4 @@
-"""The SQLite file, and the answers that wait for its next commit."""
+"""What the client keeps for its next run, and the answers that wait for a commit."""
 
 import contextlib
 import json
@@ -41,12 +41,48 @@ COMMIT;
 
 
 class Store:
-    """A statement in a `transaction` survives a power cut. One outside survives
-    `kill -9` at once, and a power cut after the next transaction that writes.
+    """The store of a client without a file. It has no next run, so it saves nothing."""
+
+    is_durable = False
+
+    def __init__(self) -> None:
+        self._answers: list[tuple[Answer[Any], object]] = []
+
+    def transaction(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
+
+    def close(self) -> None:
+        pass
+
+    def has_room(self, size: int) -> bool:
+        return True
+
+    def load(self, kind: str) -> dict[str, Any]:
+        return {}
+
+    def save(self, kind: str, name: str, value: object) -> None:
+        pass
+
+    def answer(self, answer: Answer[Any], result: object = None) -> None:
+        """Gives a result or an exception, once this transaction is committed."""
+        self._answers.append((answer, result))
+
+    def release_answers(self) -> None:
+        for answer, result in self._answers:
+            answer.give(result)
+        self._answers.clear()
+
+
+class FileStore(Store):
+    """A SQLite file. A statement in a `transaction` survives a power cut. One outside
+    survives `kill -9` at once, and a power cut after the next transaction that writes.
     """
 
-    def __init__(self, path: str | os.PathLike[str] | None) -> None:
-        self._path = None if path is None else os.path.realpath(path)
+    is_durable = True
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        super().__init__()
+        self._path = os.path.realpath(path)
         try:
             self._database = _open(self._path)
         except (sqlite3.Error, OSError) as error:
@@ -55,9 +91,10 @@ class Store:
             raise StoreError(f"Can't open the store {path}: {reason}.") from error
         self.execute = self._database.execute
         self.execute_many = self._database.executemany
-        self.close = self._database.close
         self._synced_changes = 0
-        self._answers: list[tuple[Answer[Any], object]] = []
+
+    def close(self) -> None:
+        self._database.close()
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
@@ -79,8 +116,6 @@ class Store:
 
     def has_room(self, size: int) -> bool:
         """True if the reserve is left after `size` more bytes."""
-        if self._path is None:
-            return True
         try:
             disk = shutil.disk_usage(self._path)
             file_bytes = os.path.getsize(self._path)
@@ -112,23 +147,13 @@ class Store:
             [kind, name, json.dumps(value, default=vars)],
         )
 
-    def answer(self, answer: Answer[Any], result: object = None) -> None:
-        """Gives a result or an exception, once this transaction is committed."""
-        self._answers.append((answer, result))
 
-    def release_answers(self) -> None:
-        for answer, result in self._answers:
-            answer.give(result)
-        self._answers.clear()
-
-
-def _open(path: str | None) -> sqlite3.Connection:
-    if path is not None:
-        # The file has the secret that resumes the session.
-        with contextlib.suppress(FileExistsError):
-            os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+def _open(path: str) -> sqlite3.Connection:
+    # The file has the secret that resumes the session.
+    with contextlib.suppress(FileExistsError):
+        os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
     database = sqlite3.connect(
-        path or ":memory:", timeout=0, isolation_level=None, check_same_thread=False
+        path, timeout=0, isolation_level=None, check_same_thread=False
     )
     try:
         database.execute(f"PRAGMA page_size = {PAGE_BYTES}")

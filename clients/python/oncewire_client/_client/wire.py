@@ -42,6 +42,8 @@ class ClientUrl:
         """Equal for tokens with the same rights. A token without roles equals only
         itself, because a `connect` handler may give it any rights.
         """
+        self.refreshes = 0
+        """The number of calls of `refresh_token` before this URL was asked for."""
 
     def with_parameters(self, **parameters: object) -> str:
         """Returns the URL without its token, and with the parameters that aren't None."""
@@ -52,20 +54,25 @@ class ClientUrl:
         return f"{self.endpoint}?{urlencode(query)}"
 
 
-def encode_publish(message: Message) -> bytes:
+def encode_publish(message: Message, latest: bool = False) -> bytes:
     """Returns a `sendToGroup` without an ack id. Raises TypeError or ValueError."""
     if isinstance(message.data, str):
         # This raises for half of a surrogate pair, which the gateway would replace.
         message.data.encode()
-    return to_json({"type": "sendToGroup", **encode_message(message)})
+    frame = {"type": "sendToGroup", **encode_message(message)}
+    if latest:
+        frame["latest"] = True
+    return to_json(frame)
 
 
-def parse_message(frame: bytes | None) -> Frame | None:
-    """Returns a stored message with its `data` decoded, or None if it is damaged."""
+def parse_message(frame: bytes | None, parsed: Frame | None = None) -> Frame | None:
+    """Returns a stored message with its `data` decoded, or None if it is damaged.
+    `parsed` is the frame's JSON, if the caller has that already.
+    """
     try:
-        fields: Frame = from_json(frame or b"")
+        fields: Frame = parsed or from_json(frame or b"")
         fields["data"] = decode_data(fields)
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return None
     return fields
 

@@ -7,9 +7,18 @@ Requests:
 
     api             what the application calls
     operations      what both forms share: tokens, publishing, history, subscriptions
+    latest          sends a group's values one at a time, and drops outdated ones
+    publish_many    splits many messages into batches
     rest            signs a request, and retries it so that it takes effect once
-    transport       waits for the network and for time, with or without asyncio
-    deadline        limits the time for a whole response
+    response        tells the gateway's refusals from other servers' responses
+
+Connections:
+
+    transport           what `rest` needs, and the time limits of an attempt
+    blocking_transport  provides that with urllib3
+    async_transport     provides that with aiohttp
+    connection_limit    the queue of the calls that wait for a connection
+    route               the endpoint, the proxy and the certificates
 
 Streams:
 
@@ -23,5 +32,6 @@ Workers:
     handlers        runs the application's handlers, in threads or in tasks
     job             what a handler gets
     lease           the state of one delivery
+    completions     completes several jobs in one request
     process         stop signals, forks, and the exit of the process
 """

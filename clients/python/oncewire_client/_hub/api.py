@@ -3,17 +3,15 @@
 import functools
 import math
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self, cast
 
+from .._signatures import HubPublish
 from .._threads import blocking, run_blocking
+from .blocking_transport import BlockingTransport
 from .handlers import AsyncHandler, AsyncHook, Handler, Hook, TaskWorker, ThreadWorker
 from .operations import MessageState, Operations
 from .rest import RETRY_SECONDS, Listing, Rest
-from .transport import AsyncTransport, BlockingTransport
 from .worker import GRACE_SECONDS, Options
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class AsyncHub(Operations):
@@ -56,6 +54,9 @@ class AsyncHub(Operations):
         Raises `ValueError` if an argument is invalid, or if there is no connection
         string.
         """
+        # aiohttp takes longer to import than all the rest, and only this class needs it.
+        from .async_transport import AsyncTransport
+
         super().__init__(Rest(name, connection_string, retry_seconds, AsyncTransport()))
 
     # pdoc omits what a class only inherits from a private class.
@@ -70,8 +71,10 @@ class AsyncHub(Operations):
     remove_user_from_group = Operations.remove_user_from_group
     close_user_connections = Operations.close_user_connections
     close_connection = Operations.close_connection
+    publish_many = Operations.publish_many
     transaction = Operations.transaction
     history = Operations.history
+    delete_history = Operations.delete_history
     presence = Operations.presence
     stream = Operations.stream
     cancel_stream = Operations.cancel_stream
@@ -194,7 +197,7 @@ class AsyncHub(Operations):
         await self.close()
 
 
-def _direct(
+def _direct[**P, T](
     method: Callable[Concatenate[Any, P], T],
 ) -> Callable[Concatenate[Any, P], T]:
     """Forwards a method that does no I/O."""
@@ -256,7 +259,7 @@ class Hub:
     client_url = _direct(Operations.client_url)
     revoke_tokens = blocking(Operations.revoke_tokens)
     empty = blocking(Operations.empty)
-    publish = blocking(Operations.publish)
+    publish = cast(HubPublish, blocking(Operations.publish))
     send_to_user = blocking(Operations.send_to_user)
     send_to_connection = blocking(Operations.send_to_connection)
     send_to_all = blocking(Operations.send_to_all)
@@ -264,8 +267,10 @@ class Hub:
     remove_user_from_group = blocking(Operations.remove_user_from_group)
     close_user_connections = blocking(Operations.close_user_connections)
     close_connection = blocking(Operations.close_connection)
+    publish_many = blocking(Operations.publish_many)
     transaction = blocking(Operations.transaction)
     history = blocking(Operations.history)
+    delete_history = blocking(Operations.delete_history)
     presence = blocking(Operations.presence)
     stream = blocking(Operations.stream)
     cancel_stream = blocking(Operations.cancel_stream)

@@ -36,7 +36,7 @@ class Moment:
     wall: float
 
     @classmethod
-    def now(cls) -> "Moment":
+    def now(cls) -> Moment:
         return cls(time.monotonic(), time.time())
 
     def seconds_ago(self) -> float:
@@ -237,6 +237,21 @@ class Lease:
             with self._lock:
                 if self.state is State.SETTLING:
                     self.state = State.HELD
+
+    def join_batch(self) -> bool:
+        """Returns True if the job may be completed together with others. The caller must
+        then call `leave_batch`.
+        """
+        with self._lock:
+            if self.state is not State.HELD or self._is_streaming:
+                return False
+            self.state = State.SETTLING
+            return True
+
+    def leave_batch(self, is_settled: bool) -> None:
+        """The refusal of a batch does not show that this lease has ended."""
+        with self._lock:
+            self.state = State.SETTLED if is_settled else State.HELD
 
     @contextlib.contextmanager
     def streaming(self) -> Iterator[None]:

@@ -1,30 +1,32 @@
 """The operations on a hub, written once for `Hub` and `AsyncHub`."""
 
+import functools
+import os
+import urllib.parse
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
 from types import EllipsisType
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 from .._errors import NotFound
-from .._message import Message, encode_message, encode_send, from_json
-from .rest import (
-    EPOCH,
-    MILLISECOND,
-    Listing,
-    Rest,
-    in_utc,
-    parse_endpoint,
-    request_identity,
-    segment,
-)
+from .._long_url import URL_BYTES_MAX, warn_of_long_url
+from .._message import Message, encode_message, encode_send, encode_target
+from .._signatures import HubOptions
+from .latest import LatestValues, Send
+from .publish_many import BatchPublisher
+from .response import Response
+from .rest import EPOCH, MILLISECOND, Listing, Rest, in_utc, request_identity, segment
+from .route import parse_endpoint
 from .stream import StreamWriter, stream_path
 from .stream_feeder import Source
 from .worker import Worker
 
 MessageState = Literal["waiting", "leased", "delayed", "dead"]
 CLOCK_CHECKS_MAX = 20
+# The characters that a path and its query may have without an escape.
+URL_PUNCTUATION = "%/?:@!$&'()*+,;="
 
 
 class SubscriptionSettings(TypedDict, total=False):
@@ -94,11 +96,14 @@ class Operations:
 
     def __init__(self, rest: Rest) -> None:
         self._rest = rest
+        self._has_warned_of_long_url = False
+        self._latest: dict[int, LatestValues] = {}
+        """By process id, because a forked child must not wait for its parent's calls."""
 
     def client_url(
         self,
         *,
-        user: str | None = None,
+        user: str | EllipsisType = ...,
         roles: Iterable[str] = (),
         groups: Iterable[str] = (),
         minutes: float = 60,
@@ -110,7 +115,7 @@ class Operations:
 
         This method signs the token itself, and makes no request to the gateway.
 
-        - `user` is the user's id. Without it, the client is anonymous.
+        - `user` is the user's id. For an anonymous client, leave this argument out.
         - `roles` lists the client's permissions. Without roles, the client can't
           publish, and can't join a group by itself.
         - `groups` lists the groups that the client is put into when it connects.
@@ -124,8 +129,12 @@ class Operations:
         `revoke_tokens` covers that URL too, take the time before you read the
         permissions from your database, and pass that time as `issued_at`.
 
-        Raises `ValueError` if `minutes` is not more than 0, or if `user` is empty, is
-        `.` or `..`, or begins or ends with white space.
+        Raises `ValueError` if `minutes` is not more than 0, or if `user` is `None` or
+        empty, as it may be for a visitor who is logged out. A `user` also must not be
+        `.` or `..`, or begin or end with white space.
+
+        Proxies such as nginx refuse a URL above 8 KiB. This object's first such URL
+        causes a `RuntimeWarning`.
 
         ```python
         url = hub.client_url(
@@ -135,23 +144,23 @@ class Operations:
         )
         ```
         """
-        if user is not None and (not isinstance(user, str) or not user):
-            raise ValueError("user must be a string that is not empty")
-        if user is not None:
+        if user is not ...:
+            # A visitor who is logged out must not get the roles that a user would.
+            if not isinstance(user, str) or not user:
+                raise ValueError(
+                    "user must be a string that is not empty. Refuse a visitor who is "
+                    "logged out, or leave out user for an anonymous client"
+                )
             _check_user(user)
         if not minutes > 0:
             raise ValueError("minutes must be more than 0")
         if issued_at is None:
             issued_at = datetime.now(UTC)
-        base = (
-            self._rest.endpoint
-            if endpoint is None
-            else str(parse_endpoint(endpoint)).rstrip("/")
-        )
+        base = self._rest.endpoint if endpoint is None else parse_endpoint(endpoint)
         audience = f"{base}/client/hubs/{self._rest.hub}"
         claims = {
             "aud": audience,
-            "sub": user,
+            "sub": None if user is ... else user,
             "role": _strings("roles", roles),
             "webpubsub.group": _strings("groups", groups),
         }
@@ -160,7 +169,11 @@ class Operations:
             in_utc("issued_at", issued_at),
             minutes * 60,
         )
-        return f"ws{audience.removeprefix('http')}?access_token={token}"
+        url = f"ws{audience.removeprefix('http')}?access_token={token}"
+        if len(url) > URL_BYTES_MAX and not self._has_warned_of_long_url:
+            self._has_warned_of_long_url = True
+            warn_of_long_url(len(url))
+        return url
 
     async def revoke_tokens(
         self, user: str, issued_before: datetime | None = None
@@ -202,6 +215,21 @@ class Operations:
         """
         await self._rest.send("POST", ":empty")
 
+    @overload
+    async def publish(
+        self,
+        group: str,
+        data: Any,
+        *,
+        latest: Literal[False] = False,
+        **options: Unpack[HubOptions],
+    ) -> bool: ...
+
+    @overload
+    async def publish(
+        self, group: str, data: Any, *, latest: bool, **options: Unpack[HubOptions]
+    ) -> bool | None: ...
+
     async def publish(
         self,
         group: str,
@@ -211,7 +239,8 @@ class Operations:
         metadata: Mapping[str, str] | None = None,
         ttl_seconds: int | None = None,
         excluded: Iterable[str] = (),
-    ) -> bool:
+        latest: bool = False,
+    ) -> bool | None:
         """Publishes a message to all members of a group (channel).
 
         A `str` is sent as text, `bytes` as binary data, and any other `data` as JSON.
@@ -225,6 +254,13 @@ class Operations:
         had already published a message with this `message_id`. Raises `PayloadMismatch`
         if that earlier message had different content.
 
+        Pass `latest=True` if only the group's newest value matters, as on a dashboard.
+        The message then replaces your server's earlier `latest` message, for each member
+        that has not acknowledged that one. This object sends one such value for each
+        group at a time, and keeps at most one more waiting. If a newer value replaces
+        the waiting one, the waiting call returns `None`, and has published nothing. A
+        later `publish` without `latest` to the same group waits for both values.
+
         This method sends `metadata` in HTTP headers. So a key may have only lowercase
         ASCII letters, digits and `_.-`. A value must be printable ASCII, without
         commas, and without spaces at its ends. Other metadata raises `ValueError`.
@@ -234,7 +270,17 @@ class Operations:
         ```
         """
         path = f"groups/{segment(group)}/:send"
-        return await self._send(path, data, message_id, metadata, ttl_seconds, excluded)
+        send = self._prepare_send(
+            path, data, message_id, metadata, ttl_seconds, excluded, latest
+        )
+        pid = os.getpid()
+        if pid not in self._latest:
+            self._latest.setdefault(pid, LatestValues(self._rest))
+        values = self._latest[pid]
+        if not latest:
+            return _is_new(await values.publish_behind(group, send))
+        response = await values.publish(group, send)
+        return None if response is None else _is_new(response)
 
     async def send_to_user(
         self,
@@ -253,7 +299,8 @@ class Operations:
         a user who is offline, give each user a group with history, and publish to that
         group.
 
-        The other arguments, the result and the errors are those of `publish`.
+        The other arguments, the result and the errors are those of `publish`, but there
+        is no `latest`.
 
         ```python
         await hub.send_to_user("ada", "Your export is ready")
@@ -366,6 +413,25 @@ class Operations:
         """
         await self._rest.send("DELETE", f"connections/{segment(connection_id)}")
 
+    async def publish_many(self, messages: Iterable[Message]) -> int:
+        """Publishes any number of messages in order, and returns how many they were.
+
+        This is much faster than one `publish` for each message, because it sends them
+        in batches. It reads `messages` one batch at a time, and each batch has its own
+        `retry_seconds`. History and job queues treat the messages as separate ones.
+
+        Unlike `transaction`, this call is not atomic. If it fails, it raises
+        `PublishManyError`, which says how many messages are published.
+
+        ```python
+        from oncewire_client import Message
+
+        users = ["ada", "bob"]
+        await hub.publish_many(Message(f"inbox.{user}", "Hi") for user in users)
+        ```
+        """
+        return await BatchPublisher(self._rest, self._prepare_message).publish(messages)
+
     async def transaction(
         self,
         messages: Iterable[Message],
@@ -432,6 +498,18 @@ class Operations:
             messages += page["value"]
             last_page = page
         return {**last_page, "value": messages}
+
+    async def delete_history(self, group: str) -> None:
+        """Deletes all messages in a group's history. You can't undo this.
+
+        Members keep the messages that they have received, and still get those that are
+        waiting for delivery to them. Job queues (subscriptions) keep their jobs.
+
+        ```python
+        await hub.delete_history("lobby")
+        ```
+        """
+        await self._rest.send("POST", f"groups/{segment(group)}/:deleteHistory")
 
     async def presence(self, group: str) -> list[dict[str, Any]]:
         """Lists who is online in a group.
@@ -512,7 +590,7 @@ class Operations:
             response = await self._rest.send("POST", path, query=query)
         except NotFound:
             return False
-        return response.status_code != HTTPStatus.ACCEPTED
+        return response.status != HTTPStatus.ACCEPTED
 
     async def put_subscription(
         self,
@@ -601,11 +679,12 @@ class Operations:
         """
         await self._rest.send("POST", f"{_subscription_path(name)}/:deleteSubscription")
 
-    async def replay(self, name: str, keys: Iterable[str] | None = None) -> int:
+    async def replay(self, name: str, keys: Iterable[str] | EllipsisType = ...) -> int:
         """Retries dead letters, which are the jobs that a job queue has given up on.
 
         The jobs go to the end of the queue `name`. To retry only some dead letters,
         list the `Job.key` of each in `keys`. By default, all dead letters are retried.
+        `keys=None` raises `TypeError`, so that a missing value can't retry them all.
 
         Returns the number of jobs that were queued again. If the gateway's first
         response was lost and the library had to retry, the jobs are still queued, but
@@ -615,7 +694,7 @@ class Operations:
         count = await hub.replay("invoices")
         ```
         """
-        body = {} if keys is None else {"keys": _strings("keys", keys)}
+        body = {} if keys is ... else {"keys": _strings("keys", keys)}
         return int(
             (await self._object("POST", f"{_subscription_path(name)}/:replay", body))[
                 "replayed"
@@ -623,7 +702,12 @@ class Operations:
         )
 
     async def purge(
-        self, name: str, state: MessageState, *, group: str | EllipsisType = ...
+        self,
+        name: str,
+        state: MessageState,
+        *,
+        group: str | EllipsisType = ...,
+        keys: Iterable[str] | EllipsisType = ...,
     ) -> int:
         """Deletes all jobs of a job queue (subscription) that are in one state.
 
@@ -635,8 +719,10 @@ class Operations:
         jobs. The result then includes only the *held* jobs: those that an ordered queue
         has already set aside behind an earlier job of the group. The gateway deletes
         the held jobs at once, and the group's other jobs when the queue reaches them.
-        `group=None` raises `TypeError`, so that a missing value can't delete the jobs
-        of all groups.
+
+        With the state `"dead"`, you can list the `Job.key` of some dead letters in
+        `keys` to delete only those. `group=None` and `keys=None` raise `TypeError`, so
+        that a missing value can't delete all jobs.
 
         ```python
         count = await hub.purge("invoices", "dead")
@@ -648,8 +734,9 @@ class Operations:
         elif group is not ...:
             # A None, such as a missing `blockingGroup`, must not mean all groups.
             raise TypeError("group must be a string")
+        body = None if keys is ... else {"keys": _strings("keys", keys)}
         response = await self._rest.send(
-            "POST", f"{_subscription_path(name)}/:purge", query=query
+            "POST", f"{_subscription_path(name)}/:purge", body, query=query
         )
         return int(response.json()["purged"])
 
@@ -664,17 +751,19 @@ class Operations:
         if `path` has a segment `.` or `..`.
 
         ```python
-        await hub.request("POST", "groups/lobby/:deleteHistory")
+        members = await hub.request("GET", "groups/lobby/connections")
         ```
         """
         if not (method.isascii() and method.isalpha()):
             raise ValueError(f"{method!r} is not an HTTP method")
-        # httpx resolves these, so they would lead to another resource or hub.
-        segments = path.partition("?")[0].partition("#")[0].split("/")
+        path = path.partition("#")[0]
+        # A proxy may resolve these, so they would lead to another resource or hub.
+        segments = path.partition("?")[0].split("/")
         if "." in segments or ".." in segments:
             raise ValueError(f"the path {path!r} has a dot segment")
-        response = await self._rest.send(method.upper(), path.removeprefix("/"), body)
-        return from_json(response.content) if response.content else None
+        path = urllib.parse.quote(path.removeprefix("/"), safe=URL_PUNCTUATION)
+        response = await self._rest.send(method.upper(), path, body)
+        return response.json() if response.content else None
 
     async def close(self) -> None:
         """Stops this object's workers, waits for them, and closes its HTTP connections.
@@ -698,14 +787,40 @@ class Operations:
         ttl_seconds: int | None,
         excluded: Iterable[str] = (),
     ) -> bool:
+        send = self._prepare_send(
+            path, data, message_id, metadata, ttl_seconds, excluded
+        )
+        return _is_new(await send())
+
+    def _prepare_message(self, message: Message) -> Send:
+        return self._prepare_send(
+            _send_path(message),
+            message.data,
+            message.message_id,
+            message.metadata,
+            message.ttl_seconds,
+            excluded=(),
+        )
+
+    def _prepare_send(
+        self,
+        path: str,
+        data: Any,
+        message_id: str | None,
+        metadata: Mapping[str, str] | None,
+        ttl_seconds: int | None,
+        excluded: Iterable[str],
+        latest: bool = False,
+    ) -> Send:
         body, headers = encode_send(data, message_id, metadata)
         query = _excluding(excluded)
         if ttl_seconds is not None:
             query["messageTtlSeconds"] = ttl_seconds
-        response = await self._rest.send(
-            "POST", path, body, query=query, headers=headers
+        if latest:
+            query["latest"] = "true"
+        return functools.partial(
+            self._rest.send, "POST", path, body, query=query, headers=headers
         )
-        return "x-oncewire-duplicate" not in response.headers
 
     async def _end_of_this_millisecond(self) -> datetime:
         """Waits for that time, and returns it. Tokens count whole milliseconds, so it
@@ -731,6 +846,10 @@ class Operations:
         return dict((await self._rest.send(method, path, body)).json())
 
 
+def _is_new(response: Response) -> bool:
+    return "x-oncewire-duplicate" not in response.headers
+
+
 def _round_up(moment: datetime) -> datetime:
     """Rounds up to a whole millisecond."""
     return moment + (EPOCH - moment) % MILLISECOND
@@ -748,6 +867,19 @@ def _user_path(user: str) -> str:
     return path
 
 
+def _send_path(message: Message) -> str:
+    match list(encode_target(message).items()):
+        case [("group", group)]:
+            return f"groups/{segment(group)}/:send"
+        case [("user", user)]:
+            return f"{_user_path(user)}/:send"
+        case [("connection", connection_id)]:
+            return f"connections/{segment(connection_id)}/:send"
+        case [("all", True)]:
+            return ":send"
+    raise ValueError("a message must have exactly one target")
+
+
 def _excluding(excluded: Iterable[str]) -> dict[str, Any]:
     """Returns the query that leaves out these connection ids."""
     ids = _strings("excluded", excluded)
@@ -759,9 +891,12 @@ def _subscription_path(name: str) -> str:
 
 
 def _strings(name: str, values: Iterable[str]) -> list[str]:
+    problem = f"{name} must be a list of strings"
+    if values is None or isinstance(values, str):
+        raise TypeError(problem)
     strings = list(values)
-    if isinstance(values, str) or not all(isinstance(value, str) for value in strings):
-        raise TypeError(f"{name} must be a list of strings")
+    if not all(isinstance(value, str) for value in strings):
+        raise TypeError(problem)
     return strings
 
 

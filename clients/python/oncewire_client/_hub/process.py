@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
-from typing import Generic, NoReturn, Protocol, TypeVar
+from typing import NoReturn, Protocol
 
 # How long an exiting process waits for the gateway.
 EXIT_SECONDS_MAX = 3.0
@@ -27,9 +27,6 @@ class Stoppable(Protocol):
     def interrupt(self) -> None: ...
 
     def give_back_all(self, deadline: float) -> None: ...
-
-
-W = TypeVar("W", bound=Stoppable)
 
 
 class RepeatWindow:
@@ -79,7 +76,7 @@ class ExitProbe:
         return False
 
 
-class Process(Generic[W]):
+class Process[W: Stoppable]:
     """The workers of this process, and its signal handlers.
 
     It has no lock, because a signal handler and a forked child use it.

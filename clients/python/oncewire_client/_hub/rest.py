@@ -2,6 +2,7 @@
 
 import copy
 import email.utils
+import functools
 import logging
 import math
 import os
@@ -14,13 +15,13 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import httpx
-
-from .._errors import UNKNOWN_PATH_CODE, OutcomeUnknown, Refused, Unavailable, refusal
-from .._message import from_json, to_json
+from .._errors import UNKNOWN_PATH_CODE, OutcomeUnknown, Refused, Unavailable
+from .._message import to_json
 from .._tokens import sign_token
-from .deadline import SLOW_BYTES_PER_SECOND, response_within
-from .transport import Transport
+from .connection_limit import ConnectionLimit, Turn
+from .response import Response, is_success, refusal
+from .route import parse_endpoint
+from .transport import SLOW_BYTES_PER_SECOND, NoResponse, Request, Timeouts, Transport
 
 # The default leaves a web request time to fail: gunicorn kills a worker after 30 s.
 RETRY_SECONDS = 10
@@ -34,20 +35,17 @@ WARNING_INTERVAL_SECONDS = 30
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
 TOKEN_SECONDS = 60
+TOKENS_MAX = 128
 EPOCH = datetime.fromtimestamp(0, UTC)
 MILLISECOND = timedelta(milliseconds=1)
 # A URL with another name would be signed, and a browser hides why it fails.
 HUB_NAME = re.compile(r"[A-Za-z][\w`,.\[\]]{0,127}", re.ASCII)
-# These failures come before the request's first byte.
-NOT_SENT = (
-    httpx.ConnectError,
-    httpx.ConnectTimeout,
-    httpx.PoolTimeout,
-    httpx.ProxyError,
-)
 # The gateway gives these statuses without knowing what became of an earlier attempt.
 INCONCLUSIVE_STATUSES = (401, 403, 412, 421)
 MISROUTED = "status {}, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
+
+Identity = dict[str, str]
+OnAttempt = Callable[[Identity | None], None]
 
 log = logging.getLogger("oncewire_client")
 
@@ -76,7 +74,7 @@ class Rest:
         self.retry_seconds = retry_seconds
         self._warned_at = -math.inf
 
-    def with_transport(self, transport: Transport) -> "Rest":
+    def with_transport(self, transport: Transport) -> Rest:
         rest = copy.copy(self)
         rest.transport = transport
         return rest
@@ -89,12 +87,10 @@ class Rest:
         times = {"iat": issued_ms / 1000, "exp": issued_ms / 1000 + seconds}
         return sign_token({**claims, **times}, self._key)
 
-    def _url(self, path: str, query: Mapping[str, Any] | None) -> httpx.URL:
-        """Returns the URL of a path below the hub."""
-        url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
-        if query:
-            url = url.copy_merge_params(query)
-        return url
+    def _path(self, path: str, query: Mapping[str, Any] | None) -> str:
+        """Returns what follows the endpoint in the URL of a path below the hub."""
+        suffix = f"?{urllib.parse.urlencode(query, doseq=True)}" if query else ""
+        return f"/api/hubs/{self.hub}/{path}{suffix}"
 
     async def send(
         self,
@@ -105,99 +101,136 @@ class Rest:
         query: Mapping[str, Any] | None = None,
         headers: Mapping[str, str] | None = None,
         may_repeat: bool = False,
-        identity: dict[str, str] | None = None,
+        identity: Identity | None = None,
+        began: float | None = None,
         retry_seconds: float | None = None,
         give_up: Callable[[], bool] = lambda: False,
         response_seconds: float = RESPONSE_SECONDS_MAX,
         on_outage: Callable[[], None] = lambda: None,
-    ) -> httpx.Response:
-        """Retries until the request succeeds or is refused, `retry_seconds` have
-        passed, or `give_up` returns True. `Refused` means that no attempt ran.
+        on_attempt: OnAttempt = lambda _: None,
+    ) -> Response:
+        """Retries until the request succeeds or is refused, `retry_seconds` have passed
+        since `began`, or `give_up` returns True. `Refused` means that no attempt ran.
 
         It takes effect at most once, unless `may_repeat` says that a second time does
         no harm. `path` is below the hub. `identity` comes from `request_identity`, and
         another process may have sent it before. A `body` is JSON unless it is bytes.
         `on_outage` is called if a connection is closed or refused, or gets a 5xx or
-        somebody else's 404 or success.
+        somebody else's 404 or success. `on_attempt` gets the identity of each attempt.
 
         The application's own calls pass no `retry_seconds`, and use the hub's. The time
         that remains then limits each attempt, and `response_seconds` is ignored.
         """
-        url = self._url(path, query)
+        path = self._path(path, query)
+        name = f"{method} {self.endpoint}{path}"
         content = body if body is None or isinstance(body, bytes) else to_json(body)
         may_repeat = may_repeat or method in ("GET", "HEAD")
         is_call = retry_seconds is None
         total_seconds = self.retry_seconds if retry_seconds is None else retry_seconds
-        deadline = time.monotonic() + total_seconds
+        deadline = (began or time.monotonic()) + total_seconds
         backoff = BACKOFF_SECONDS_MIN
         is_in_doubt = identity is not None
         while True:
-            # While no attempt can have run, each gets a new identity. An old one would
-            # expire during a long outage.
-            if not may_repeat and not is_in_doubt:
-                identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
             pause = backoff * random.uniform(0.5, 1)
-            all_headers = {**(headers or {}), **(identity or {})}
-            seconds = _attempt_seconds(deadline) if is_call else response_seconds
+            limit = self.transport.connection_limit()
+            turn = limit.new_turn()
             try:
+                if is_call:
+                    deadline += await self._take_turn(limit, turn, deadline)
+                # While no attempt can have run, each gets a new identity. An old one
+                # would expire during a long outage.
+                if not may_repeat and not is_in_doubt:
+                    identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
+                on_attempt(identity)
+                all_headers = {**(headers or {}), **(identity or {})}
+                seconds = _attempt_seconds(deadline) if is_call else response_seconds
                 response = await self._attempt(
-                    method, url, content, all_headers, seconds, is_call
+                    method, path, content, all_headers, seconds, is_call
                 )
-            except httpx.RequestError as error:
-                problem = f"{type(error).__name__}: {error}"
-                may_have_run = not isinstance(error, NOT_SENT)
-                if not isinstance(error, httpx.TimeoutException):
+            except NoResponse as error:
+                problem = str(error)
+                may_have_run = error.was_sent
+                if not error.is_timeout:
                     on_outage()
             else:
                 refused = refusal(response)
-                if refused is None:
-                    return response
-                if not _is_temporary(refused):
-                    if is_in_doubt and not _is_conclusive(refused):
-                        raise OutcomeUnknown(f"{method} {url}: {refused}")
-                    raise refused
-                problem = _problem_of(refused)
+                if refused is None or not _is_temporary(refused):
+                    limit.answered_at = time.monotonic()
+                    return _final_answer(name, response, refused, is_in_doubt)
+                problem = self._note_temporary(refused, on_outage)
                 # Even after a 404: nginx sends one for a 502 if it lacks the error page.
                 may_have_run = refused.status != 429
-                if _is_misrouted(refused):
-                    self._warn_of_retry(problem)
-                if _is_outage(refused):
-                    on_outage()
                 pause = max(pause, _retry_after(response))
+            finally:
+                limit.leave(turn)
 
-            if may_have_run and not may_repeat:
-                is_in_doubt = True
-            remaining = deadline - time.monotonic()
-            if remaining > 0:
-                if is_call:
-                    self._warn_of_retry(problem)
-                await self._pause(min(pause, remaining), give_up)
-            if remaining <= 0 or give_up():
+            is_in_doubt = is_in_doubt or (may_have_run and not may_repeat)
+            if is_call and time.monotonic() < deadline:
+                self._warn_of_retry(problem)
+            if not await self._pause(pause, deadline, give_up):
                 failure = OutcomeUnknown if is_in_doubt else Unavailable
-                raise failure(f"{method} {url}: {problem}")
+                raise failure(f"{name}: {problem}")
             backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
+
+    async def _take_turn(
+        self, limit: ConnectionLimit, turn: Turn, deadline: float
+    ) -> float:
+        """Waits for a connection. Returns the seconds that don't count as the call's
+        time: those until the gateway last answered another call.
+
+        Only the application's calls take turns, so they can't hold up a job or a stream.
+        """
+        limit.enter(turn)
+        if limit.is_granted(turn):
+            return 0
+        began = time.monotonic()
+        patience = max(deadline - began, RESPONSE_SECONDS_MIN)
+        while not limit.is_granted(turn):
+            seconds = max(began, limit.answered_at) + patience - time.monotonic()
+            if seconds <= 0:
+                cause = TimeoutError("all connections are waiting for the gateway")
+                raise NoResponse(cause, was_sent=False, is_timeout=True)
+            await turn.wait(min(seconds, RESPONSE_SECONDS_MAX))
+        return max(limit.answered_at - began, 0)
+
+    def _note_temporary(self, refused: Refused, on_outage: Callable[[], None]) -> str:
+        """Reports a refusal that may pass, and returns its description."""
+        problem = _problem_of(refused)
+        if _is_misrouted(refused):
+            self._warn_of_retry(problem)
+        if _is_outage(refused):
+            on_outage()
+        return problem
 
     def _warn_of_retry(self, problem: str) -> None:
         if time.monotonic() - self._warned_at >= WARNING_INTERVAL_SECONDS:
             self._warned_at = time.monotonic()
             log.warning("Retrying a call to %s: %s", self.endpoint, problem)
 
-    async def _pause(self, seconds: float, give_up: Callable[[], bool]) -> None:
-        """Returns early if the caller gives up, even during a long Retry-After."""
+    async def _pause(
+        self, seconds: float, deadline: float, give_up: Callable[[], bool]
+    ) -> bool:
+        """Returns whether to try again. It returns early if the caller gives up, even
+        during a long Retry-After.
+        """
+        remaining = deadline - time.monotonic()
+        seconds = min(seconds, remaining)
         while seconds > 0 and not give_up():
             await self.transport.sleep(min(seconds, BACKOFF_SECONDS_MAX))
             seconds -= BACKOFF_SECONDS_MAX
+        return remaining > 0 and not give_up()
 
     async def _attempt(
         self,
         method: str,
-        url: httpx.URL,
+        path: str,
         content: bytes | None,
         headers: dict[str, str],
         response_seconds: float,
         has_deadline: bool,
-    ) -> httpx.Response:
-        token = self.sign({"aud": str(url)}, datetime.now(UTC), TOKEN_SECONDS)
+    ) -> Response:
+        second = int(datetime.now(UTC).timestamp())
+        token = _request_token(self.endpoint + path, second, self._key)
         headers = {
             "authorization": f"Bearer {token}",
             "content-type": "application/json",
@@ -211,11 +244,9 @@ class Rest:
             upload_seconds = min(upload_seconds, max(self.retry_seconds, RETRY_SECONDS))
         seconds = response_seconds + upload_seconds
         connect_seconds = min(response_seconds, CONNECT_SECONDS_MAX)
-        timeout = httpx.Timeout(seconds, connect=connect_seconds)
-        with response_within(seconds if has_deadline else math.inf):
-            return await self.transport.request(
-                method, url, content=content, headers=headers, timeout=timeout
-            )
+        timeouts = Timeouts(seconds, connect_seconds, has_deadline)
+        request = Request(method, self.endpoint, path, headers, content)
+        return await self.transport.request(request, timeouts)
 
 
 class Listing:
@@ -233,11 +264,11 @@ class Listing:
         if self._query is None:
             return None
         response = await self._rest.send("GET", self._path, query=self._query)
-        page: dict[str, Any] = from_json(response.content)
+        page: dict[str, Any] = response.json()
         link = page.pop("nextLink", None)
         # The link has the gateway's public address, which this process may be unable to
         # reach.
-        self._query = None if link is None else httpx.URL(link).params
+        self._query = None if link is None else _query_of(link)
         return page
 
 
@@ -251,7 +282,7 @@ def segment(name: str) -> str:
     return urllib.parse.quote(name, safe="")
 
 
-def request_identity(request_id: str, first_sent: datetime) -> dict[str, str]:
+def request_identity(request_id: str, first_sent: datetime) -> Identity:
     """Returns the headers that make a request run at most once.
 
     The gateway refuses a request with these headers once it may have forgotten it. With
@@ -259,8 +290,19 @@ def request_identity(request_id: str, first_sent: datetime) -> dict[str, str]:
     """
     if not re.fullmatch(r"[!-~]{1,256}", request_id):
         raise ValueError("request_id must have 1 to 256 visible ASCII characters")
-    date = email.utils.format_datetime(in_utc("first_sent", first_sent), usegmt=True)
+    date = _http_date(int(in_utc("first_sent", first_sent).timestamp()))
     return {"repeatability-request-id": request_id, "repeatability-first-sent": date}
+
+
+@functools.lru_cache(maxsize=1)
+def _http_date(second: int) -> str:
+    return email.utils.formatdate(second, usegmt=True)
+
+
+@functools.lru_cache(maxsize=TOKENS_MAX)
+def _request_token(url: str, second: int, key: str) -> str:
+    """The requests to one URL share a token for a second, because signing is costly."""
+    return sign_token({"aud": url, "iat": second, "exp": second + TOKEN_SECONDS}, key)
 
 
 def in_utc(name: str, moment: datetime) -> datetime:
@@ -272,21 +314,9 @@ def in_utc(name: str, moment: datetime) -> datetime:
     return moment.astimezone(UTC)
 
 
-def parse_endpoint(endpoint: str) -> httpx.URL:
-    problem = "the endpoint must be an http or https URL without a user or a query"
-    try:
-        url = httpx.URL(endpoint)
-    except httpx.InvalidURL:
-        raise ValueError(problem) from None
-    if (
-        url.scheme not in ("http", "https")
-        or not url.host
-        or url.userinfo
-        or url.query
-        or url.fragment
-    ):
-        raise ValueError(problem)
-    return url
+def _query_of(url: str) -> dict[str, list[str]]:
+    query = urllib.parse.urlsplit(url).query
+    return urllib.parse.parse_qs(query, keep_blank_values=True)
 
 
 def _parse_connection_string(text: str) -> tuple[str, str]:
@@ -301,17 +331,27 @@ def _parse_connection_string(text: str) -> tuple[str, str]:
         raise ValueError(
             "give a connection string of the form Endpoint=…;AccessKey=…; or set ONCEWIRE_CONNECT to one"
         )
-    url = parse_endpoint(fields["endpoint"])
+    port = None
     if "port" in fields:
         if not fields["port"].isdecimal():
             raise ValueError("the connection string's Port must be a number")
-        url = url.copy_with(port=int(fields["port"]))
-    return str(url).rstrip("/"), fields["accesskey"]
+        port = int(fields["port"])
+    return parse_endpoint(fields["endpoint"], port), fields["accesskey"]
 
 
 def _attempt_seconds(deadline: float) -> float:
     half = (deadline - time.monotonic()) / 2
     return min(max(half, RESPONSE_SECONDS_MIN), RESPONSE_SECONDS_MAX)
+
+
+def _final_answer(
+    name: str, response: Response, refused: Refused | None, is_in_doubt: bool
+) -> Response:
+    if refused is None:
+        return response
+    if is_in_doubt and not _is_conclusive(refused):
+        raise OutcomeUnknown(f"{name}: {refused}") from refused
+    raise refused
 
 
 def _is_temporary(refused: Refused) -> bool:
@@ -337,7 +377,7 @@ def _is_foreign_success(refused: Refused) -> bool:
     """Returns True for somebody else's success. Without the gateway's route, a proxy
     may pass the request to a web application that has a page for any path.
     """
-    return refused.code is None and httpx.codes.is_success(refused.status)
+    return refused.code is None and is_success(refused.status)
 
 
 def _is_conclusive(refused: Refused) -> bool:
@@ -353,6 +393,6 @@ def _problem_of(refused: Refused) -> str:
     return str(refused) if refused.code else f"status {refused.status}"
 
 
-def _retry_after(response: httpx.Response) -> int:
+def _retry_after(response: Response) -> int:
     seconds = response.headers.get("retry-after", "")
     return int(seconds) if seconds.isdecimal() else 0

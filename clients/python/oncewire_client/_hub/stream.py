@@ -13,11 +13,11 @@ from typing import Any
 
 from .._errors import LeaseLost, OncewireError, StreamEnded
 from .._threads import in_thread, run_blocking
+from .blocking_transport import BlockingTransport
 from .lease import Lease, State, reason_of
 from .rest import Rest, segment
 from .stream_buffer import Buffer
 from .stream_feeder import Source, check_source, feed_in_this_thread, feeding
-from .transport import BlockingTransport
 
 # The most JSON that one request has, unless a single part is larger. The iterator is
 # not read while this much is unacknowledged.

@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import contextvars
 import enum
+import functools
 import logging
 import math
 import os
@@ -32,10 +33,11 @@ from typing import Any, NoReturn
 from .._errors import LeaseLost, OncewireError, Refused, Unavailable, WorkerStuck
 from .._message import from_json
 from .._threads import Pool, in_thread, run_blocking
+from .blocking_transport import BlockingTransport
+from .completions import Completion, Completions
 from .lease import Lease, Moment, State, reason_of
 from .process import ExitProbe, Process, RepeatWindow, exit_child
 from .rest import Rest, segment
-from .transport import BlockingTransport
 
 # The gateway's limits.
 PULL_MESSAGES_MAX = 100
@@ -69,9 +71,9 @@ TIMED_OUT = "The lease may have run out before it could be renewed."
 log = logging.getLogger("oncewire_client")
 
 # The worker whose handler is running.
-_current: contextvars.ContextVar["Worker"] = contextvars.ContextVar("worker")
+_current: contextvars.ContextVar[Worker] = contextvars.ContextVar("worker")
 
-process: Process["Worker"] = Process()
+process: Process[Worker] = Process()
 # The earlier an exit hook is registered, the later it runs. A job whose handler still
 # runs is to be abandoned as late as possible.
 process.install_hooks()
@@ -168,6 +170,7 @@ class Worker(abc.ABC):
         # They are apart, so that a renewal never waits behind settlements.
         self._renewals = Pool(REQUEST_THREADS_MAX)
         self._settlements = Pool(REQUEST_THREADS_MAX)
+        self._completions = Completions(self._rest, self._settlements)
         self._grace_ends_at: float | None = None
         self._interruptions = 0
         self._repeat_window = RepeatWindow()
@@ -294,8 +297,13 @@ class Worker(abc.ABC):
             exit_child(error or self._failure)
         # A handler that was cancelled may have returned with its work undone.
         revocation = attempt.lease.revocation
-        if attempt.advance(Phase.RUNNING, Phase.OVER):
-            self._settlements.submit(lambda: self._settle(attempt, error, revocation))
+        if not attempt.advance(Phase.RUNNING, Phase.OVER):
+            return
+        settle = functools.partial(self._settle, attempt, error, revocation)
+        if error is None and revocation is None:
+            self._completions.add(Completion(attempt.lease, settle))
+        else:
+            self._settlements.submit(settle)
 
     def _fail(self, attempt: Attempt, failure: BaseException) -> None:
         """Stops the worker because of a handler, such as one that calls `sys.exit`."""
@@ -355,6 +363,7 @@ class Worker(abc.ABC):
             self._close()
 
     def _tick(self) -> None:
+        self._completions.flush()
         for attempt in self._attempts.copy():
             self._check(attempt)
         if self._is_stopping():
