@@ -60,6 +60,7 @@ def conversation(history, question):
 
 async def tokens(question):
     history = (await hub.history(ROOM))["value"]
+    # Only our backend publishes without a user id: each browser's token has one.
     trusted = [entry for entry in history if "fromUserId" not in entry]
     chunks = await openai.chat.completions.create(
         model=MODEL, messages=conversation(trusted, question), stream=True

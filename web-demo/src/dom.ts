@@ -39,6 +39,30 @@ export function onClick(element: HTMLElement, listener: () => void): void {
 }
 
 /**
+ * Enables or disables a button. Use it in place of the attribute `disabled`,
+ * which takes the keyboard's focus away from the button.
+ */
+export function setEnabled(button: HTMLElement, isEnabled: boolean): void {
+  button.ariaDisabled = String(!isEnabled);
+}
+
+/**
+ * Makes all buttons in `root` ignore a click while `setEnabled` has disabled
+ * them. They also ignore the second click of a double click, which would repeat
+ * the action, or press a button that the first click has put under the pointer.
+ */
+export function guardButtons(root: HTMLElement): void {
+  const guard = (event: MouseEvent) => {
+    const button = (event.target as Element).closest("button");
+    if (button === null) return;
+    if (button.ariaDisabled !== "true" && event.detail <= 1) return;
+    event.preventDefault();
+    event.stopPropagation();
+  };
+  root.addEventListener("click", guard, { capture: true });
+}
+
+/**
  * Returns the resolved value of a CSS custom property, such as a colour for a
  * canvas.
  */

@@ -8,6 +8,10 @@ export interface NegotiateResponse {
   url: string;
   hub: string;
   userId: string;
+  /** The most messages that a session's outbox holds in that hub. */
+  outboxMessagesMax: number;
+  /** How long the hub keeps a session that has no socket. */
+  retentionSeconds: number;
 }
 
 /**
@@ -55,6 +59,8 @@ export type SocketFault = "cut" | "stall" | "lose-next-ack";
 export interface NegotiateOptions {
   /** Selects one of the two hubs that compare the retry guard. */
   retryGuard?: boolean;
+  /** Selects the hub with small limits. Only its groups `kept.*` have history. */
+  small?: boolean;
 }
 
 class OfflineError extends Error {}
@@ -95,6 +101,19 @@ export async function gatewayStatus(
   );
   isCluster = status.node !== null;
   return status;
+}
+
+/**
+ * Returns the number of messages in a session's outbox, or null if the session
+ * has ended.
+ */
+export async function outboxLevel(
+  connectionId: string,
+): Promise<number | null> {
+  const { messages } = await get<{ messages: number | null }>(
+    `demo/outbox?session=${encodeURIComponent(connectionId)}`,
+  );
+  return messages;
 }
 
 export function gatewayLinks(): Promise<GatewayLinks> {

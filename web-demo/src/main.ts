@@ -12,7 +12,7 @@ import "./styles/docs.css";
 
 import { ChatView } from "./chat/chat_view.js";
 import { DocsView } from "./docs_view.js";
-import { h, onClick, setText } from "./dom.js";
+import { guardButtons, h, onClick, setText } from "./dom.js";
 import { gatewayLinks, type GatewayLinks } from "./gateway.js";
 import { LabView } from "./lab/lab_view.js";
 import { applyTheme, setTheme, theme, type Theme } from "./theme.js";
@@ -25,19 +25,19 @@ interface View {
   show(): void;
 }
 
-const viewFactories: Record<string, () => View> = {
-  lab: () => new LabView(),
-  chat: () => new ChatView(),
-  workers: () => new WorkersView(),
-  docs: () => new DocsView(),
-};
+const viewFactories = new Map<string, () => View>([
+  ["lab", () => new LabView()],
+  ["chat", () => new ChatView()],
+  ["workers", () => new WorkersView()],
+  ["docs", () => new DocsView()],
+]);
 const views = new Map<string, View>();
 const main = document.querySelector("main") as HTMLElement;
 
 function route(): void {
-  const name =
-    location.hash.slice(1) in viewFactories ? location.hash.slice(1) : "lab";
-  const view = views.get(name) ?? viewFactories[name]?.();
+  const wanted = location.hash.slice(1);
+  const name = viewFactories.has(wanted) ? wanted : "lab";
+  const view = views.get(name) ?? viewFactories.get(name)?.();
   if (view === undefined) return;
   views.set(name, view);
   if (!main.contains(view.element)) main.replaceChildren(view.element);
@@ -88,6 +88,7 @@ if (!("locks" in navigator)) {
     ),
   );
 }
+guardButtons(main);
 showTheme();
 addEventListener("hashchange", route);
 route();

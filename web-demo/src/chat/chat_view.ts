@@ -2,22 +2,22 @@
  * The chat view: the form for name and room, the members, the messages and
  * answers, and the buttons that inject faults.
  */
-import { h, onClick, setText } from "../dom.js";
+import { h, onClick, setEnabled, setText } from "../dom.js";
 import { gatewayStatus, injectFault, restartGateway } from "../gateway.js";
+import { randomId } from "../random.js";
 import { AnswerBot } from "./answer_bot.js";
+import { JoinForm } from "./join_form.js";
 import { NameLock } from "./name_lock.js";
-import { type Answer, type ChatMessage, Room } from "./room.js";
-import { NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX } from "./payload.js";
+import { TEXT_CHARACTERS_MAX } from "./payload.js";
+import { Room } from "./room.js";
+import { Transcript } from "./transcript.js";
 
 const USER_KEY = "oncewire/chat-user";
 /** The storage key of the room that this tab is in. */
 const ROOM_KEY = "oncewire/chat-room";
+/** The storage key of the id that tells this tab's messages from others. */
+const TAB_KEY = "oncewire/chat-tab";
 const TUNNEL_MS = 6_000;
-/**
- * The list follows new text only if it is scrolled to within this distance of
- * its end.
- */
-const FOLLOW_PIXELS = 40;
 const NAMES = [
   "Ada",
   "Grace",
@@ -32,36 +32,15 @@ const NAMES = [
 export class ChatView {
   readonly title = "Chat";
   readonly element: HTMLElement;
-  readonly #user = h("input", {
-    id: "chat-user",
-    required: true,
-    maxlength: NAME_CHARACTERS_MAX,
-    autocomplete: "off",
-  });
-  readonly #room = h("input", {
-    id: "chat-room",
-    required: true,
-    maxlength: NAME_CHARACTERS_MAX,
-    autocomplete: "off",
-    list: "chat-rooms",
-  });
-  readonly #list = h("ol");
-  readonly #log = h(
-    "div",
-    { class: "sayings", role: "log", "aria-label": "Messages", tabindex: "0" },
-    this.#list,
-  );
+  readonly #form = new JoinForm(() => void this.#enter());
+  readonly #transcript = new Transcript();
   readonly #text = h("input", {
     id: "chat-text",
     maxlength: TEXT_CHARACTERS_MAX,
     autocomplete: "off",
     placeholder: "Write a message",
   });
-  readonly #send = h(
-    "button",
-    { type: "submit", class: "primary", disabled: true },
-    "Send",
-  );
+  readonly #send = h("button", { type: "submit", class: "primary" }, "Send");
   readonly #state = h("p", { class: "room-state", role: "status" });
   readonly #tunnel = h(
     "button",
@@ -88,24 +67,20 @@ export class ChatView {
     "aria-label": "In the room",
   });
   readonly #bot = new AnswerBot(() => this.#enableButtons());
-  readonly #joinForm: HTMLElement;
   readonly #roomPanel: HTMLElement;
-  readonly #items = new Map<ChatMessage | Answer, HTMLElement>();
   readonly #nameLock = new NameLock();
   #isNameEdited = false;
   #currentRoom: Room | undefined;
-  #isFollowing = true;
-  #isScrollDue = false;
+  #hasEntered = false;
 
   constructor() {
     const stored = {
       user: sessionStorage.getItem(USER_KEY),
-      room: sessionStorage.getItem(ROOM_KEY),
+      room: takeInvitation() ?? sessionStorage.getItem(ROOM_KEY),
     };
     const names = shuffled(NAMES);
-    this.#user.value = stored.user ?? names[0] ?? "";
-    this.#room.value = stored.room ?? "lobby";
-    this.#joinForm = this.#buildJoinForm();
+    this.#form.user.value = stored.user ?? names[0] ?? "";
+    this.#form.room.value = stored.room ?? "lobby";
     this.#roomPanel = this.#buildRoomPanel();
     addEventListener("pagehide", () => this.#currentRoom?.leave());
     // The browser's back button can bring this page back without loading it
@@ -125,44 +100,17 @@ export class ChatView {
       "div",
       { class: "chat" },
       lead,
-      this.#joinForm,
+      this.#form.element,
       this.#roomPanel,
     );
-    this.#user.addEventListener("input", () => {
+    this.#form.user.addEventListener("input", () => {
       this.#isNameEdited = true;
     });
     void this.#restore(stored.user, names, stored.room !== null);
   }
 
   show(): void {
-    this.#scroll();
-  }
-
-  #buildJoinForm(): HTMLElement {
-    const rooms = h(
-      "datalist",
-      { id: "chat-rooms" },
-      ...["lobby", "kitchen", "workshop"].map((value) =>
-        h("option", { value }),
-      ),
-    );
-    const form = h(
-      "form",
-      { class: "enter panel" },
-      field("chat-user", "Your name", this.#user),
-      field("chat-room", "Room", this.#room),
-      rooms,
-      h(
-        "button",
-        { type: "submit", class: "primary", id: "chat-enter" },
-        "Enter the room",
-      ),
-    );
-    form.addEventListener("submit", (event) => {
-      event.preventDefault();
-      void this.#enter();
-    });
-    return form;
+    this.#transcript.scroll();
   }
 
   #buildMessageForm(): HTMLElement {
@@ -196,9 +144,7 @@ export class ChatView {
       { type: "button", id: "chat-reload" },
       "Reload the page",
     );
-    // The new tab gets a copy of this tab's storage, so it enters the same
-    // room.
-    onClick(invite, () => window.open(location.href));
+    onClick(invite, () => openSecondTab(this.#form.room.value));
     onClick(leave, () => this.#leave());
     onClick(this.#tunnel, () => void this.#goThroughTunnel());
     onClick(this.#ask, () => this.#streamAnswer());
@@ -210,19 +156,12 @@ export class ChatView {
       () =>
         void restartGateway(this.#currentRoom?.connectionId).catch(() => {}),
     );
-    this.#log.addEventListener("scroll", () => {
-      const { scrollHeight, scrollTop, clientHeight } = this.#log;
-      if (!this.#isScrollDue) {
-        this.#isFollowing =
-          scrollHeight - scrollTop - clientHeight < FOLLOW_PIXELS;
-      }
-    });
     return h(
       "section",
       { class: "panel talk", "aria-label": "Room", hidden: true },
       h("div", { class: "panel-head" }, this.#state, leave),
       this.#members,
-      this.#log,
+      this.#transcript.element,
       this.#buildMessageForm(),
       h("div", { class: "tries" }, this.#ask, invite),
       h(
@@ -257,42 +196,48 @@ export class ChatView {
         storedName === null ? names : [storedName, ...names],
       );
       if (!this.#isNameEdited && this.#currentRoom === undefined) {
-        this.#user.value = name;
+        this.#form.user.value = name;
+        // A duplicate of a tab must not take that tab's messages for its own.
+        if (name !== storedName) sessionStorage.removeItem(TAB_KEY);
       }
     }
     if (wasInRoom && this.#currentRoom === undefined) await this.#enter();
   }
 
   async #enter(): Promise<void> {
-    const user = this.#user.value.trim();
-    const name = this.#room.value.trim();
-    if (user === "" || name === "") return;
+    if (!this.#form.validate()) return;
+    const user = this.#form.user.value;
+    const name = this.#form.room.value;
+    const tabId = sessionStorage.getItem(TAB_KEY) ?? randomId(8);
+    sessionStorage.setItem(TAB_KEY, tabId);
     sessionStorage.setItem(USER_KEY, user);
     sessionStorage.setItem(ROOM_KEY, name);
     // Claim a typed name too, so that a second tab doesn't pick it.
     this.#nameLock.keep(user);
-    this.#joinForm.hidden = true;
+    this.#form.element.hidden = true;
     this.#roomPanel.hidden = false;
+    // The form had the focus, and is hidden now.
+    this.#transcript.element.focus();
     this.#currentRoom?.leave();
-    this.#items.clear();
-    this.#list.replaceChildren();
+    this.#transcript.clear();
     this.#members.replaceChildren();
-    this.#isFollowing = true;
-    this.#send.disabled = true;
+    this.#hasEntered = false;
     this.#showState(`Entering ${name} …`);
-    const room = new Room(name, user, {
-      onChange: (message) => this.#currentRoom === room && this.#show(message),
+    const transcript = this.#transcript;
+    const room = new Room(name, user, tabId, {
+      onChange: (message) =>
+        this.#currentRoom === room && transcript.showMessage(message),
       onAnswer: (answer) =>
-        this.#currentRoom === room && this.#showAnswer(answer),
-      onHistoryEnd: () => this.#currentRoom === room && this.#showHistoryEnd(),
-      onGap: () => this.#currentRoom === room && this.#showGap(),
+        this.#currentRoom === room && transcript.showAnswer(answer),
+      onNotice: (notice) =>
+        this.#currentRoom === room && transcript.showNotice(notice),
       onMembers: (names) =>
         this.#currentRoom === room &&
         this.#members.replaceChildren(
           ...names.map((name) => h("li", {}, name)),
         ),
       onSocket: (isOpen) => {
-        if (this.#currentRoom !== room || this.#send.disabled) return;
+        if (this.#currentRoom !== room || !this.#hasEntered) return;
         this.#showState(
           isOpen
             ? `You are ${user} in ${name}.`
@@ -312,7 +257,7 @@ export class ChatView {
         "The gateway is not responding. Start it, and reload this page.",
       );
     }
-    this.#send.disabled = false;
+    this.#hasEntered = true;
     this.#showState(`You are ${user} in ${name}.`, true);
     this.#text.focus();
     // If the gateway is down again, the button stays hidden until the room is
@@ -329,9 +274,9 @@ export class ChatView {
     this.#currentRoom?.leave();
     this.#currentRoom = undefined;
     sessionStorage.removeItem(ROOM_KEY);
-    this.#joinForm.hidden = false;
+    this.#form.element.hidden = false;
     this.#roomPanel.hidden = true;
-    this.#user.focus();
+    this.#form.user.focus();
   }
 
   async #goThroughTunnel(): Promise<void> {
@@ -362,7 +307,7 @@ export class ChatView {
   }
 
   #streamAnswer(): void {
-    this.#isFollowing = true;
+    this.#transcript.follow();
     if (this.#currentRoom !== undefined) {
       this.#bot.answer(this.#currentRoom.group);
     }
@@ -370,94 +315,10 @@ export class ChatView {
 
   #sendMessage(): void {
     const text = this.#text.value.trim();
-    if (text === "" || this.#send.disabled) return;
+    if (text === "" || !this.#hasEntered) return;
     this.#text.value = "";
-    this.#isFollowing = true;
+    this.#transcript.follow();
     this.#currentRoom?.send(text);
-  }
-
-  #show(message: ChatMessage): void {
-    const create = () =>
-      h(
-        "li",
-        { class: message.isMine ? "mine" : "theirs" },
-        h("b", {}, message.from),
-        h("span", {}, message.text),
-      );
-    const item = this.#item(message, create);
-    if (message.isMine) {
-      const ticks =
-        item.querySelector(".ticks") ??
-        item.appendChild(h("small", { class: "ticks" }));
-      const step = stepOf(message);
-      (ticks as HTMLElement).dataset.step = step;
-      ticks.replaceChildren(
-        h("span", { "aria-hidden": "true" }, STEPS[step].sign),
-        h(
-          "span",
-          {},
-          step === "received"
-            ? `received by ${message.receivedBy.join(", ")}`
-            : STEPS[step].text,
-        ),
-      );
-    }
-  }
-
-  #showAnswer(answer: Answer): void {
-    const item = this.#item(answer, () => {
-      const heading = h(
-        "b",
-        {},
-        answer.from,
-        h("i", {}, "canned text, no language model"),
-      );
-      return h("li", { class: "answer" }, heading, h("span"), h("small"));
-    });
-    const { state, text, rewoundParts } = answer;
-    item.dataset.state = state;
-    // Screen readers then announce the answer once, and not word by word.
-    item.ariaBusy = String(state === "streaming");
-    setText(item.children[1] as Element, text);
-    const origin =
-      rewoundParts === 0
-        ? ""
-        : ` · ${rewoundParts} ${rewoundParts === 1 ? "part" : "parts"} from history`;
-    setText(item.children[2] as Element, state + origin);
-  }
-
-  #showHistoryEnd(): void {
-    this.#list.append(h("li", { class: "history-end" }, "You entered here"));
-    this.#scroll();
-  }
-
-  #showGap(): void {
-    // One notice is enough for gaps that have no message between them.
-    if (this.#list.lastElementChild?.className === "gap") return;
-    const notice = "Some messages may be missing here";
-    this.#list.append(h("li", { class: "gap" }, notice));
-    this.#scroll();
-  }
-
-  /** Returns the list item of a message or an answer. A new one is appended. */
-  #item(subject: ChatMessage | Answer, create: () => HTMLElement): HTMLElement {
-    const item = this.#items.get(subject) ?? this.#list.appendChild(create());
-    this.#items.set(subject, item);
-    this.#scroll();
-    return item;
-  }
-
-  /**
-   * Scrolls to the end before the next repaint, so that a burst of messages
-   * costs one layout.
-   */
-  #scroll(): void {
-    if (!this.#isFollowing || this.#isScrollDue) return;
-    this.#isScrollDue = true;
-    requestAnimationFrame(() => {
-      this.#isScrollDue = false;
-      this.#log.scrollTop = this.#log.scrollHeight;
-    });
   }
 
   #showState(text: string, isOpen = false): void {
@@ -469,10 +330,31 @@ export class ChatView {
   #enableButtons(): void {
     const isOpen = this.#state.dataset.open === "true";
     for (const button of [this.#tunnel, this.#cut, this.#kill]) {
-      button.disabled = !isOpen;
+      setEnabled(button, isOpen);
     }
-    this.#ask.disabled = !isOpen || this.#bot.isBusy;
+    setEnabled(this.#ask, isOpen && !this.#bot.isBusy);
+    setEnabled(this.#send, this.#hasEntered);
   }
+}
+
+/**
+ * Opens a tab that enters `room`. Without `noopener`, it would get a copy of
+ * this tab's storage, with the sessions and the lab's group.
+ */
+function openSecondTab(room: string): void {
+  window.open(`?${new URLSearchParams({ room })}#chat`, "_blank", "noopener");
+}
+
+/**
+ * Returns the room that `openSecondTab` has put into the address. Removes it
+ * there, so that a reload doesn't lead back to a room that the user has left.
+ */
+function takeInvitation(): string | null {
+  const url = new URL(location.href);
+  const room = url.searchParams.get("room");
+  url.searchParams.delete("room");
+  history.replaceState(null, "", url);
+  return room;
 }
 
 function shuffled(names: readonly string[]): string[] {
@@ -480,27 +362,4 @@ function shuffled(names: readonly string[]): string[] {
     .map((name) => ({ name, at: Math.random() }))
     .sort((a, b) => a.at - b.at)
     .map(({ name }) => name);
-}
-
-type Step = "waiting" | "sent" | "acknowledged" | "received";
-
-const STEPS: Record<Step, { sign: string; text: string }> = {
-  waiting: { sign: "○", text: "waiting" },
-  sent: { sign: "○", text: "sending" },
-  acknowledged: { sign: "✓", text: "stored by the gateway" },
-  received: { sign: "✓✓", text: "received" },
-};
-
-function stepOf({ isSent, isAcked, receivedBy }: ChatMessage): Step {
-  if (receivedBy.length > 0) return "received";
-  if (isAcked) return "acknowledged";
-  return isSent ? "sent" : "waiting";
-}
-
-function field(
-  id: string,
-  label: string,
-  input: HTMLInputElement,
-): HTMLElement {
-  return h("p", { class: "field" }, h("label", { for: id }, label), input);
 }

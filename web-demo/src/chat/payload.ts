@@ -10,9 +10,15 @@ export const TEXT_CHARACTERS_MAX = 2_000;
 export const NAME_CHARACTERS_MAX = 30;
 const ID_CHARACTERS_MAX = 64;
 
+export interface Saying {
+  /** Begins with the id of the tab that wrote the message. */
+  id: string;
+  from: string;
+  text: string;
+}
+
 export type ChatPayload =
-  | { say: { id: string; from: string; text: string } }
-  | { receipt: { by: string; ids: string[] } };
+  { say: Saying } | { receipt: { by: string; ids: string[] } };
 
 /**
  * Validates a group message. Returns `undefined` if it is not a chat payload.

@@ -4,14 +4,24 @@
  */
 import {
   ClosedError,
-  type Message,
+  type Group,
+  type GroupMessage,
   OncewireClient,
+  SessionLostError,
+  sessionStore,
+  type StartResult,
   type StreamPosition,
 } from "oncewire-client";
 
 import { injectFault, negotiate, reportUnlessOffline } from "../gateway.js";
 import { randomId } from "../random.js";
-import { type ChatPayload, parsePayload, RECEIPT_IDS_MAX } from "./payload.js";
+import {
+  type ChatPayload,
+  parsePayload,
+  RECEIPT_IDS_MAX,
+  type Saying,
+} from "./payload.js";
+import { addUnsent, removeUnsent, type Unsent, unsent } from "./unsent.js";
 
 /**
  * Receipts are batched for this long, so that a burst of messages needs only
@@ -23,20 +33,20 @@ const RECEIPT_DELAY_MS = 100;
 const RECEIVED_BY_MAX = 100;
 
 /**
- * The number of messages from history that a page asks for. A stream counts as
- * one.
+ * As long as the demo's history keeps messages. Unlike a rewind by count, a
+ * rewind by time is incomplete if history has dropped the older messages.
  */
-const REWIND_MESSAGES = 1_000;
+const REWIND = "24h";
 
-export interface ChatMessage {
-  id: string;
-  from: string;
-  text: string;
+export interface ChatMessage extends Saying {
+  /** True if this tab wrote the message. Another tab may have the same name. */
   isMine: boolean;
   /** True once the message was written to a socket. */
   isSent: boolean;
   /** True once the gateway has stored the message. */
   isAcked: boolean;
+  /** True once the message has arrived from the gateway, in the log's order. */
+  isInLog: boolean;
   /** The names of the users whose page has shown the message. */
   receivedBy: string[];
 }
@@ -54,16 +64,19 @@ export interface Answer {
   state: "streaming" | "complete" | "interrupted";
 }
 
+/** A remark about the current place in the room's messages. */
+export type Notice =
+  /** History no longer has the messages before this place. */
+  | "cutOff"
+  /** Messages may be missing. */
+  | "gap"
+  /** The messages from before the room was entered end here. */
+  | "historyEnd";
+
 export interface RoomListener {
   onChange(message: ChatMessage): void;
   onAnswer(answer: Answer): void;
-  /**
-   * Called once, after the last message from the time before the room was
-   * entered.
-   */
-  onHistoryEnd(): void;
-  /** Called where messages of the room may be missing. */
-  onGap(): void;
+  onNotice(notice: Notice): void;
   onMembers(names: string[]): void;
   onSocket(isOpen: boolean): void;
 }
@@ -76,29 +89,34 @@ export class Room {
   readonly #answers = new Map<string, Answer>();
   /** The number of messages from history that have yet to arrive. */
   #rewoundLeft = 0;
+  #hasEntered = false;
   #pendingReceipts: ChatMessage[] = [];
   #receiptTimer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(
     readonly name: string,
     readonly user: string,
+    private readonly tabId: string,
     listener: RoomListener,
   ) {
     // Escaped, so that no room's name ends in the suffix of presence.
     this.group = `room-${name.replace(/[%!]/g, (sign) => `%${sign.charCodeAt(0).toString(16)}`)}`;
     this.#listener = listener;
-    // The session is kept in memory, because a reloaded page has to get the
-    // whole conversation again anyway.
     this.#client = new OncewireClient({
       getUrl: async () => (await negotiate(user)).url,
+      // Lets the next client continue a session that this one leaves with
+      // unanswered publishes, if the user's name is the same.
+      store: sessionStore("chat"),
     });
     this.#client.on("connected", () => listener.onSocket(true));
     this.#client.on("disconnected", () => listener.onSocket(false));
     this.#client.on("gap", ({ group }) => {
       // A gap without a group is about direct messages, and the chat has none.
       if (group !== this.group) return;
+      // `enter` reports a gap in the rewind.
+      if (!this.#hasEntered) return;
       this.#interruptAnswers();
-      listener.onGap();
+      listener.onNotice("gap");
     });
     this.#client.on(
       "frame",
@@ -117,9 +135,11 @@ export class Room {
    * members.
    */
   async enter(): Promise<void> {
-    await this.#client.start();
-    const [{ rewound }] = await Promise.all([
-      this.#client.join(this.group, { rewind: REWIND_MESSAGES }),
+    const { pending } = await this.#client.start();
+    this.#finishUnsent(pending);
+    const group = this.#client.group(this.group, { rewind: REWIND });
+    const [{ rewound, complete }] = await Promise.all([
+      group.ready,
       this.#client.watch(this.group, ({ members }) => {
         // A user with several sessions appears once.
         this.#listener.onMembers(
@@ -130,7 +150,9 @@ export class Room {
       }),
     ]);
     this.#rewoundLeft = rewound ?? 0;
-    void this.#receive();
+    this.#hasEntered = true;
+    if (complete === false) this.#listener.onNotice("cutOff");
+    this.#receive(group).catch(reportUnlessClosed);
   }
 
   /**
@@ -147,24 +169,55 @@ export class Room {
   }
 
   send(text: string): void {
-    const id = randomId(16);
-    const message: ChatMessage = {
-      id,
-      from: this.user,
-      text,
-      isMine: true,
-      isSent: false,
-      isAcked: false,
-      receivedBy: [],
-    };
+    const id = this.tabId + randomId(8);
+    const message = { group: this.group, say: { id, from: this.user, text } };
+    addUnsent(message);
+    this.#publish(message);
+  }
+
+  /** A repeat is safe, because readers know each message's id. */
+  #publish(message: Unsent): void {
+    const { group, say } = message;
     this.#show(message);
-    const acked = this.#client.publish(this.group, {
-      json: { say: { id, from: this.user, text } } satisfies ChatPayload,
-    });
-    acked.then(() => {
-      message.isAcked = true;
-      this.#listener.onChange(message);
-    }, reportUnlessClosed);
+    const json: ChatPayload = { say };
+    // With a `state`, `close` leaves an unanswered publish in the store, and the
+    // next client finishes it.
+    const acked = this.#client.publish(group, { json }, { state: say.id });
+    this.#awaitAck(message, acked);
+  }
+
+  /** Publishes the waiting messages, except those that the client still has. */
+  #finishUnsent(pending: StartResult["pending"]): void {
+    for (const message of unsent()) {
+      const request = pending.find(
+        ({ data }) => data?.json?.say?.id === message.say.id,
+      );
+      if (request === undefined) {
+        this.#publish(message);
+      } else {
+        this.#show(message);
+        this.#awaitAck(message, request.result);
+      }
+    }
+  }
+
+  #awaitAck(message: Unsent, acked: Promise<unknown>): void {
+    acked.then(
+      () => {
+        removeUnsent(message.say.id);
+        this.#show(message, { isAcked: true });
+      },
+      (error) => {
+        if (error instanceof SessionLostError) this.#publish(message);
+        else reportUnlessClosed(error);
+      },
+    );
+  }
+
+  /** Shows one of this tab's messages, unless it is for another room. */
+  #show({ group, say }: Unsent, change: Partial<ChatMessage> = {}): void {
+    if (group !== this.group) return;
+    this.#listener.onChange(Object.assign(this.#messageOf(say), change));
   }
 
   #onSent(payload: ChatPayload | undefined): void {
@@ -189,8 +242,8 @@ export class Room {
     }
   }
 
-  async #receive(): Promise<void> {
-    for await (const message of this.#client.messages()) {
+  async #receive(group: Group): Promise<void> {
+    for await (const message of group) {
       if (message.stream === undefined) {
         this.#onPayload(parsePayload(message.data.json));
       } else {
@@ -198,12 +251,12 @@ export class Room {
       }
       if (this.#rewoundLeft > 0) {
         this.#rewoundLeft--;
-        if (this.#rewoundLeft === 0) this.#listener.onHistoryEnd();
+        if (this.#rewoundLeft === 0) this.#listener.onNotice("historyEnd");
       }
     }
   }
 
-  #onPart({ fromUserId, data }: Message, part: StreamPosition): void {
+  #onPart({ fromUserId, data }: GroupMessage, part: StreamPosition): void {
     const [id, from] = [part.streamId, fromUserId ?? "anonymous"];
     const answer = this.#answers.get(id) ?? {
       id,
@@ -231,17 +284,12 @@ export class Room {
   #onPayload(payload: ChatPayload | undefined): void {
     if (payload === undefined) return;
     if ("say" in payload) {
-      if (this.#messages.has(payload.say.id)) return;
-      const isMine = payload.say.from === this.user;
-      const message: ChatMessage = {
-        ...payload.say,
-        isMine,
-        isSent: true,
-        isAcked: true,
-        receivedBy: [],
-      };
-      this.#show(message);
-      if (isMine) return;
+      const message = this.#messageOf(payload.say);
+      if (message.isInLog) return;
+      message.isInLog = true;
+      message.isAcked = true;
+      this.#listener.onChange(message);
+      if (message.isMine) return;
       this.#pendingReceipts.push(message);
       this.#receiptTimer ??= setTimeout(
         () => this.#sendReceipts(),
@@ -281,9 +329,18 @@ export class Room {
     }
   }
 
-  #show(message: ChatMessage): void {
+  /** Returns the message with this id, and creates it if it is new. */
+  #messageOf(saying: Saying): ChatMessage {
+    const message = this.#messages.get(saying.id) ?? {
+      ...saying,
+      isMine: saying.id.startsWith(this.tabId),
+      isSent: false,
+      isAcked: false,
+      isInLog: false,
+      receivedBy: [],
+    };
     this.#messages.set(message.id, message);
-    this.#listener.onChange(message);
+    return message;
   }
 }
 

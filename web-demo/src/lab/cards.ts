@@ -83,11 +83,7 @@ function publisherCounters(publisher: Publisher): Counter[] {
       "Answered “Duplicate”",
       () => publisher.answeredDuplicate,
     ],
-    [
-      "resumed",
-      "Reconnects",
-      () => publisher.sockets.resumed + publisher.sockets.replaced,
-    ],
+    ["resumed", "Reconnects", () => publisher.reconnects],
   ];
 }
 
@@ -97,18 +93,10 @@ function subscriberCounters(
 ): Counter[] {
   return [
     ["delivered", "Delivered", () => subscriber.checker.delivered],
-    [
-      "waiting",
-      "Waiting at the gateway",
-      () => waitingFor(subscriber, publishers),
-    ],
+    ["waiting", "Not yet received", () => waitingFor(subscriber, publishers)],
     ["suppressed", "Came twice, dropped", () => subscriber.suppressed],
-    ["gaps", "Gaps", () => subscriber.checker.gaps + subscriber.checker.lost],
-    ["out-of-order", "Out of order", () => subscriber.checker.outOfOrder],
-    [
-      "resumed",
-      "Reconnects",
-      () => subscriber.sockets.resumed + subscriber.sockets.replaced,
-    ],
+    ["missed", "Missed with a notice", () => subscriber.checker.missed],
+    ["lost", "Lost silently", () => subscriber.checker.lost],
+    ["resumed", "Reconnects", () => subscriber.reconnects],
   ];
 }

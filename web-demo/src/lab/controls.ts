@@ -2,7 +2,7 @@
  * The lab's controls: the publish rate, the fault buttons and the choice of
  * their target.
  */
-import { h, onClick, setText } from "../dom.js";
+import { h, onClick, setEnabled, setText } from "../dom.js";
 import { FLOOD_MESSAGES, type Lab, STALL_MS } from "./lab.js";
 
 const RATES = [0, 2, 5, 20, 100];
@@ -83,7 +83,7 @@ export class Controls {
       const reason =
         disabledReason() ??
         (this.#lab.isReady ? undefined : "the clients are still connecting");
-      button.disabled = reason !== undefined;
+      setEnabled(button, reason === undefined);
       setText(
         hint,
         reason ??
@@ -120,10 +120,11 @@ export class Controls {
     const hint = h("small");
     const button = h(
       "button",
-      { type: "button", id: `fault-${id}`, disabled: true },
+      { type: "button", id: `fault-${id}` },
       h("b", {}, title),
       hint,
     );
+    setEnabled(button, false);
     onClick(button, action);
     this.#faults.push({ button, hint, description, disabledReason });
     return button;

@@ -16,19 +16,21 @@ const AHEAD_MAX = 1_000_000;
 
 /** The numbers received from one publisher. */
 interface PublisherProgress {
-  /** The first number expected. */
-  first: number;
-  /** The largest number received. */
+  /** The largest number that has arrived, or should have. */
   largest: number;
-  /** The numbers below `largest` that have not arrived. */
-  missing: Ranges;
+  /** The number given to {@link DeliveryChecker.expectUpTo}, or 0. */
+  due: number;
+  /** The numbers that were skipped right after a notice. */
+  missed: Ranges;
+  /** The numbers that were skipped without a notice. */
+  lost: Ranges;
   /**
    * The numbers that were never acknowledged to the publisher, and so need not
    * arrive.
    */
   optional: Ranges;
-  /** Missing numbers up to this one count as lost. */
-  finalizedUpTo: number;
+  /** True from a notice until the publisher's next message. */
+  hasNotice: boolean;
 }
 
 export type Arrival = "next" | "ahead" | "late" | "duplicate" | "ignored";
@@ -37,8 +39,9 @@ export type Arrival = "next" | "ahead" | "late" | "duplicate" | "ignored";
 export interface CheckerState {
   publishers: [
     publisher: string,
-    progress: Omit<PublisherProgress, "missing" | "optional"> & {
-      missing: Ranges["pairs"];
+    progress: Omit<PublisherProgress, "missed" | "lost" | "optional"> & {
+      missed: Ranges["pairs"];
+      lost: Ranges["pairs"];
       optional: Ranges["pairs"];
     },
   ][];
@@ -58,7 +61,8 @@ export class DeliveryChecker {
     for (const [publisher, progress] of state.publishers) {
       this.#publishers.set(publisher, {
         ...progress,
-        missing: new Ranges(progress.missing),
+        missed: new Ranges(progress.missed),
+        lost: new Ranges(progress.lost),
         optional: new Ranges(progress.optional),
       });
     }
@@ -73,7 +77,8 @@ export class DeliveryChecker {
         publisher,
         {
           ...progress,
-          missing: progress.missing.pairs,
+          missed: progress.missed.pairs,
+          lost: progress.lost.pairs,
           optional: progress.optional.pairs,
         },
       ],
@@ -99,19 +104,19 @@ export class DeliveryChecker {
     return this.#outOfOrder;
   }
 
-  /** The number of skipped messages that may still arrive. */
-  get gaps(): number {
-    return this.#count(
-      ({ missing, finalizedUpTo }) =>
-        missing.count() - missing.count(finalizedUpTo),
-    );
+  /** The number of skipped messages of which the client gave notice. */
+  get missed(): number {
+    return this.#count(({ missed }) => missed.count());
   }
 
-  /** The number of skipped messages that can no longer arrive. */
+  /** The number of skipped messages of which the client gave no notice. */
   get lost(): number {
-    return this.#count(({ missing, finalizedUpTo }) =>
-      missing.count(finalizedUpTo),
-    );
+    return this.#count(({ lost }) => lost.count());
+  }
+
+  /** The ids of the tracked publishers. */
+  get publishers(): string[] {
+    return [...this.#publishers.keys()];
   }
 
   /**
@@ -125,22 +130,31 @@ export class DeliveryChecker {
     ) {
       return;
     }
-    const [missing, optional] = [new Ranges(), new Ranges()];
     this.#publishers.set(publisher, {
-      first: number + 1,
       largest: number,
-      missing,
-      optional,
-      finalizedUpTo: 0,
+      due: 0,
+      missed: new Ranges(),
+      lost: new Ranges(),
+      optional: new Ranges(),
+      hasNotice: false,
     });
   }
 
+  /** Records that the gateway has accepted the messages up to `number`. */
+  expectUpTo(publisher: string, number: number): void {
+    const progress = this.#publishers.get(publisher);
+    if (progress !== undefined) progress.due = number;
+  }
+
   /**
-   * Returns the first number expected from a publisher, or `undefined` if it is
-   * not tracked.
+   * Counts the messages that are still due as missed. Call it when the
+   * subscriber has ended, so that no later message can show the gap.
    */
-  first(publisher: string): number | undefined {
-    return this.#publishers.get(publisher)?.first;
+  giveUp(): void {
+    this.notify();
+    for (const [publisher, { due }] of this.#publishers) {
+      this.skipTo(publisher, due);
+    }
   }
 
   largest(publisher: string): number {
@@ -159,19 +173,14 @@ export class DeliveryChecker {
     }
     if (number > progress.largest) {
       const arrival = number === progress.largest + 1 ? "next" : "ahead";
-      progress.missing.add(progress.largest + 1, number - 1);
-      for (const optional of progress.optional.within(
-        progress.largest + 1,
-        number - 1,
-      )) {
-        progress.missing.remove(optional);
-      }
+      this.skipTo(publisher, number - 1);
+      progress.hasNotice = false;
       progress.optional.remove(number);
       progress.largest = number;
       this.#delivered++;
       return arrival;
     }
-    if (!progress.missing.remove(number) && !progress.optional.remove(number)) {
+    if (!removeSkipped(progress, number) && !progress.optional.remove(number)) {
       this.#duplicated++;
       return "duplicate";
     }
@@ -187,33 +196,30 @@ export class DeliveryChecker {
   markOptional(publisher: string, number: number): void {
     const progress = this.#publishers.get(publisher);
     if (progress === undefined) return;
-    if (progress.missing.remove(number) || number > progress.largest) {
+    if (removeSkipped(progress, number) || number > progress.largest) {
       progress.optional.add(number, number);
     }
   }
 
   /**
-   * Counts the missing numbers up to `number` as lost. Call it once a message
-   * published after the recovery has arrived.
+   * Records the client's notice that messages may be missing. It covers only
+   * those before each publisher's next message.
    */
-  finalize(publisher: string, number: number): void {
-    const progress = this.#publishers.get(publisher);
-    if (progress !== undefined) {
-      progress.finalizedUpTo = Math.max(progress.finalizedUpTo, number);
-    }
+  notify(): void {
+    for (const progress of this.#publishers.values()) progress.hasNotice = true;
   }
 
-  /**
-   * Like {@link finalize}, for all numbers received from all publishers,
-   * including those that have left.
-   */
-  finalizeAll(): void {
-    for (const progress of this.#publishers.values()) {
-      progress.finalizedUpTo = Math.max(
-        progress.finalizedUpTo,
-        progress.largest,
-      );
+  /** Counts the numbers up to `number` that have not arrived as skipped. */
+  skipTo(publisher: string, number: number): void {
+    const progress = this.#publishers.get(publisher);
+    if (progress === undefined || number <= progress.largest) return;
+    const skipped = progress.hasNotice ? progress.missed : progress.lost;
+    const first = progress.largest + 1;
+    skipped.add(first, number);
+    for (const optional of progress.optional.within(first, number)) {
+      skipped.remove(optional);
     }
+    progress.largest = number;
   }
 
   #count(count: (progress: PublisherProgress) => number): number {
@@ -222,6 +228,11 @@ export class DeliveryChecker {
       0,
     );
   }
+}
+
+/** Returns true if the number had been skipped. */
+function removeSkipped(progress: PublisherProgress, number: number): boolean {
+  return progress.missed.remove(number) || progress.lost.remove(number);
 }
 
 /**
@@ -234,16 +245,10 @@ export function parseChecker(text: string): DeliveryChecker | undefined {
     const numbers = [state.delivered, state.duplicated, state.outOfOrder];
     for (const [
       publisher,
-      { first, largest, finalizedUpTo, missing, optional },
+      { largest, due, missed, lost, optional },
     ] of state.publishers) {
       if (typeof publisher !== "string") return undefined;
-      numbers.push(
-        first,
-        largest,
-        finalizedUpTo,
-        ...missing.flat(),
-        ...optional.flat(),
-      );
+      numbers.push(largest, due, ...[...missed, ...lost, ...optional].flat());
     }
     return numbers.every(Number.isSafeInteger)
       ? new DeliveryChecker(state)

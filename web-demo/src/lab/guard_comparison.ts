@@ -4,7 +4,7 @@
  */
 import { WebPubSubClient } from "@azure/web-pubsub-client";
 
-import { h, onClick, setText } from "../dom.js";
+import { h, onClick, setEnabled, setText } from "../dom.js";
 import { injectFault, negotiate } from "../gateway.js";
 import { randomId } from "../random.js";
 
@@ -23,7 +23,6 @@ export class GuardComparison {
     { type: "button", id: "guard-run", "aria-disabled": "false" },
     h("b", {}, "Lose an ack in both"),
   );
-  #isRunning = false;
 
   constructor() {
     onClick(this.#button, () => void this.#run());
@@ -46,16 +45,9 @@ export class GuardComparison {
   }
 
   async #run(): Promise<void> {
-    if (this.#isRunning) return;
-    this.#setRunning(true);
+    setEnabled(this.#button, false);
     await Promise.all(this.#sides.map((side) => side.run()));
-    this.#setRunning(false);
-  }
-
-  #setRunning(isRunning: boolean): void {
-    this.#isRunning = isRunning;
-    // The `disabled` attribute would make the button lose keyboard focus.
-    this.#button.setAttribute("aria-disabled", String(isRunning));
+    setEnabled(this.#button, true);
   }
 }
 

@@ -2,26 +2,36 @@
  * An injected fault and its outcome, described in words. The outcome is the
  * change in the counters between the fault and the end of the recovery.
  */
-import type { Participant, Publisher, Subscriber } from "./participants.js";
+import type { Lab } from "./lab.js";
+import type {
+  Participant,
+  Publisher,
+  SocketCounters,
+  Subscriber,
+} from "./participants.js";
+import {
+  describeHarm,
+  harmOf,
+  plural,
+  snapshot,
+  type Snapshot,
+  subtract,
+  tally,
+} from "./tally.js";
 
-/** The sums of the participants' counters at one moment. */
-interface Snapshot {
-  lost: number;
-  duplicated: number;
-  outOfOrder: number;
-  resumed: number;
-  replaced: number;
-  suppressed: number;
-  sentAgain: number;
-  answeredDuplicate: number;
-  uncertain: number;
-}
+const WATCHING = "Watching what happens …";
+
+/** What a fault did, in the words of the code that injected it. */
+export type Outcome = Pick<Incident, "state" | "summary"> & {
+  /** The parts of the full description that follow the title. */
+  details: string[];
+};
 
 export class Incident {
   /** The full description, for the list of incidents. */
   text: string;
   /** A summary in one or two sentences. */
-  summary = "Watching what happens …";
+  summary = WATCHING;
   /**
    * `bad` means that messages or sessions were harmed, and `failed` that the
    * fault could not be injected.
@@ -32,37 +42,38 @@ export class Incident {
    * `Subscriber 1 moved from gw-1 to gw-3`.
    */
   moves: string[] = [];
+  /** Why sessions are lost, if the lab knows better than their clients. */
+  lossReason: string | undefined;
   /**
    * The peak number of acknowledged messages that a subscriber had not received
    * yet.
    */
   #waitingPeak = 0;
   #outboxPeak = 0;
-  readonly #before: Snapshot;
 
   constructor(
+    private readonly lab: Lab,
     /** The fault's description, such as `Subscriber 1 was cut off`. */
     readonly title: string,
     /** The affected participants. */
     readonly targets: readonly Participant[],
-    private readonly publishers: readonly Publisher[],
-    private readonly subscribers: readonly Subscriber[],
     /** True if the fault is expected to drop sockets. */
     private readonly drops: boolean,
+    /** The counters from before the fault. */
+    private readonly before: Snapshot = snapshot(lab),
   ) {
     this.text = `${title} …`;
-    this.#before = this.#snapshot();
   }
 
   /**
-   * Updates the peaks and the texts. Call it often while the incident is
+   * Updates the peaks and the summary. Call it often while the incident is
    * running.
    */
   watch(): void {
     if (this.state !== "running") return;
     for (const target of this.targets) {
       if (target.role === "subscriber") {
-        const waiting = waitingFor(target as Subscriber, this.publishers);
+        const waiting = waitingFor(target as Subscriber, this.lab.publishers);
         this.#waitingPeak = Math.max(this.#waitingPeak, waiting);
       } else {
         this.#outboxPeak = Math.max(
@@ -74,62 +85,84 @@ export class Incident {
     const down = this.targets.filter(
       (target) => target.socket !== "open",
     ).length;
-    this.text = this.#join(down > 0 && `${plural(down, "socket")} down`);
     if (down > 0) {
       this.summary = "Reconnecting …";
     } else if (!this.drops && this.#waitingPeak > 0) {
-      this.summary = "Messages are waiting at the gateway …";
+      this.summary = "Messages are waiting …";
+    } else {
+      this.summary = WATCHING;
     }
   }
 
   /** Computes the outcome, once all clients have recovered. */
   close(): void {
-    const now = this.#snapshot();
-    const difference = (counter: keyof Snapshot) =>
-      now[counter] - this.#before[counter];
-    const [lost, duplicated, outOfOrder] = [
-      difference("lost"),
-      difference("duplicated"),
-      difference("outOfOrder"),
-    ];
-    const outage = Math.round(
-      Math.max(0, ...this.targets.map((target) => target.lastOutageMs ?? 0)),
+    const change = subtract(snapshot(this.lab).counts, this.before.counts);
+    const { replaced, uncertain, sentAgain, answeredDuplicate, suppressed } =
+      change;
+    const resumed = this.targets.filter((target) =>
+      this.#hasGrown(target, "resumed"),
     );
-    const [resumed, replaced, uncertain] = [
-      difference("resumed"),
-      difference("replaced"),
-      difference("uncertain"),
-    ];
-    const [again, duplicates, suppressed] = [
-      difference("sentAgain"),
-      difference("answeredDuplicate"),
-      difference("suppressed"),
-    ];
-    this.text = this.#join(
+    const outage = Math.round(
+      Math.max(0, ...resumed.map((target) => target.lastOutageMs ?? 0)),
+    );
+    const details = [
+      ...this.moves,
+      // The gateway keeps nothing for a session that has ended.
+      replaced === 0 &&
+        this.#waitingPeak > 0 &&
+        `${plural(this.#waitingPeak, "message")} waited at the gateway`,
+      this.#outboxPeak > 1 && `${this.#outboxPeak} waited for an ack`,
       this.drops &&
-        resumed > 0 &&
-        (resumed === 1
+        resumed.length > 0 &&
+        (resumed.length === 1
           ? `resumed in ${outage} ms`
-          : `${resumed} sessions resumed in ${outage} ms`),
+          : `${resumed.length} sessions resumed in ${outage} ms`),
       replaced > 0 && `${plural(replaced, "session")} lost and replaced`,
       uncertain > 0 && `${plural(uncertain, "message")} in doubt`,
-      again > 0 && `${again} sent again with the same ack id`,
-      duplicates > 0 &&
-        `${duplicates} of them had been stored: answered “Duplicate”`,
+      sentAgain > 0 && `${sentAgain} sent again with the same ack id`,
+      answeredDuplicate > 0 &&
+        `${answeredDuplicate} of them had been stored: answered “Duplicate”`,
       suppressed > 0 && `${suppressed} came twice, dropped by sequence id`,
-      `${lost} lost`,
-      `${duplicated} duplicated`,
-      outOfOrder > 0 && `${outOfOrder} out of order`,
-    );
-    this.state =
-      lost + duplicated + outOfOrder + replaced === 0 ? "good" : "bad";
+      ...describeHarm(change),
+    ].filter((part) => part !== false);
+    const cause =
+      replaced > 0
+        ? this.#describeLostSessions(replaced)
+        : this.#describeRecovery(resumed.length, answeredDuplicate, outage);
+    // The verdict stands beside the totals, which also count other faults.
+    const hasEarlierHarm = harmOf(tally(this.lab.checkers)) > harmOf(change);
+    const scope = hasEarlierHarm ? "This time: " : "";
+    const effect = `${scope}${describeHarm(change).join(", ")}.`;
     if (replaced > 0) {
-      this.summary = `${plural(replaced, "session")} did not survive. Sessions need a store on disk, and a gateway that is back within 30 s.`;
-    } else if (this.state === "bad") {
-      this.summary = `${plural(lost, "message")} lost, ${duplicated} duplicated, ${outOfOrder} out of order.`;
+      this.conclude({ state: "bad", summary: `${cause}\n${effect}`, details });
+    } else if (harmOf(change) > 0) {
+      this.conclude({ state: "bad", summary: effect, details });
     } else {
-      this.summary = `${this.#describeRecovery(resumed, duplicates, outage)}\nEvery message arrived once.`;
+      const every = hasEarlierHarm ? "This time, every" : "Every";
+      const summary = `${cause}\n${every} message arrived once.`;
+      this.conclude({ state: "good", summary, details });
     }
+  }
+
+  conclude({ state, summary, details }: Outcome): void {
+    this.state = state;
+    this.summary = summary;
+    this.text = [this.title, ...details].join(" · ");
+  }
+
+  #hasGrown(participant: Participant, counter: keyof SocketCounters): boolean {
+    const before = this.before.sockets.get(participant)?.[counter] ?? 0;
+    return participant.sockets[counter] > before;
+  }
+
+  /** A fault can end the sessions of other clients than its targets. */
+  #describeLostSessions(count: number): string {
+    const reasons = this.lab.participants
+      .filter((participant) => this.#hasGrown(participant, "replaced"))
+      .map(({ lossReason }) => lossReason);
+    const reason = this.lossReason ?? reasons.find((text) => text !== "");
+    const ended = `${plural(count, "session")} ended`;
+    return reason === undefined ? `${ended}.` : `${ended}: “${reason}”`;
   }
 
   /** Describes the mechanism that prevented a loss. */
@@ -157,40 +190,11 @@ export class Incident {
   }
 
   /** Records that the fault could not be injected. */
-  fail(reason: string): void {
+  fail(error: unknown): void {
+    const reason = error instanceof Error ? error.message : String(error);
     this.state = "failed";
     this.summary = `The lab could not do that: ${reason}`;
     this.text = `${this.title}: ${reason}`;
-  }
-
-  #join(...parts: (string | false)[]): string {
-    const waited =
-      this.#waitingPeak > 0 &&
-      `${plural(this.#waitingPeak, "message")} waited at the gateway`;
-    const queued =
-      this.#outboxPeak > 1 && `${this.#outboxPeak} waited for an ack`;
-    return [this.title, ...this.moves, waited, queued, ...parts]
-      .filter((part) => part !== false)
-      .join(" · ");
-  }
-
-  #snapshot(): Snapshot {
-    const sum = <T>(items: readonly T[], count: (item: T) => number) =>
-      items.reduce((total, item) => total + count(item), 0);
-    return {
-      lost: sum(this.subscribers, ({ checker }) => checker.lost),
-      duplicated: sum(this.subscribers, ({ checker }) => checker.duplicated),
-      outOfOrder: sum(this.subscribers, ({ checker }) => checker.outOfOrder),
-      resumed: sum(this.targets, ({ sockets }) => sockets.resumed),
-      replaced: sum(this.targets, ({ sockets }) => sockets.replaced),
-      suppressed: sum(this.subscribers, ({ suppressed }) => suppressed),
-      sentAgain: sum(this.publishers, ({ sentAgain }) => sentAgain),
-      answeredDuplicate: sum(
-        this.publishers,
-        ({ answeredDuplicate }) => answeredDuplicate,
-      ),
-      uncertain: sum(this.publishers, ({ uncertain }) => uncertain),
-    };
   }
 }
 
@@ -208,9 +212,4 @@ export function waitingFor(
       waiting + publisher.ackedAfter(subscriber.checker.largest(publisher.id))
     );
   }, 0);
-}
-
-/** Formats a count with its noun, such as "1 message" or "2 messages". */
-export function plural(count: number, noun: string): string {
-  return `${count} ${noun}${count === 1 ? "" : "s"}`;
 }

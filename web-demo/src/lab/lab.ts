@@ -1,6 +1,6 @@
 /**
- * The model of the reliability lab: two publishers, two subscribers, fault
- * injection, and the state kept across a page reload.
+ * The model of the reliability lab: two publishers, two subscribers, and
+ * fault injection.
  */
 import { SessionLostError } from "oncewire-client";
 
@@ -12,9 +12,8 @@ import {
   type SocketFault,
 } from "../gateway.js";
 import type { TraceEvent } from "../links/index.js";
-import { randomId } from "../random.js";
-import { Incident, plural } from "./incident.js";
-import type { DeliveryChecker } from "./delivery_checker.js";
+import { DeliveryChecker, parseChecker } from "./delivery_checker.js";
+import { Incident, type Outcome } from "./incident.js";
 import {
   asNumbered,
   type Numbered,
@@ -22,6 +21,14 @@ import {
   Publisher,
   Subscriber,
 } from "./participants.js";
+import {
+  compareReload,
+  describeReload,
+  type ReloadReport,
+  saveLab,
+} from "./reload.js";
+import { savedLab, type SavedLab, saveOnLeave, tabGroup } from "./saved_lab.js";
+import { harmOf, snapshot, type Snapshot, tally } from "./tally.js";
 import { Timeline } from "./timeline.js";
 
 export const STALL_MS = 3_000;
@@ -37,77 +44,23 @@ const FENCE_RETRY_MS = 2_000;
 const STATUS_MS = 1_000;
 const INCIDENTS_MAX = 50;
 
-/**
- * The lab's state from before a page reload. The protobuf client stores its
- * sessions separately.
- */
-interface SavedLab {
-  rate: number;
-  official: SavedClients;
-  protobuf: SavedClients;
-}
-
-interface SavedClients {
-  /** The subscriber's connection id. */
-  subscriber: string;
-  /** The largest number that the subscriber received from each publisher. */
-  seen: [publisher: string, largest: number][];
-  lost: number;
-  duplicated: number;
-  /**
-   * The numbers that the publisher had written to a socket without receiving an
-   * ack.
-   */
-  awaitingAck: number[];
-}
-
-/** The effect of a reload on one kind of client. */
-export interface ReloadSide {
-  isSameSession: boolean;
-  connectionBefore: string;
-  connectionAfter: string;
-  /** Messages that the subscriber never received. */
-  missed: number;
-  duplicated: number;
-  /**
-   * Publishes that had no ack before the reload, and were resent and
-   * acknowledged after it.
-   */
-  sentAgain: number;
-  /**
-   * Publishes that were queued before the reload, and were first sent and
-   * acknowledged after it.
-   */
-  sentFirst: number;
-  /** Publishes whose outcome is unknown. */
-  uncertain: number;
-}
-
-export interface ReloadReport {
-  official: ReloadSide;
-  protobuf: ReloadSide;
-}
-
-const SAVED_LAB_KEY = "oncewire/lab-saved";
-/**
- * The storage key of this tab's group. Sessions that survive a reload are still
- * members of it.
- */
-const GROUP_KEY = "oncewire/lab-group";
-
 export class Lab {
   readonly publishers: readonly [Publisher, Publisher];
   readonly subscribers: readonly [Subscriber, Subscriber];
   readonly participants: readonly Participant[];
   readonly timeline = new Timeline();
-  readonly incidents: Incident[] = [];
-  readonly group: string;
+  /** Those that are running, and then the others, each with the latest first. */
+  incidents: Incident[] = [];
+  readonly group = tabGroup;
+  /** The checkers of the subscribers in the hub with small limits. */
+  readonly smallHubCheckers: readonly [DeliveryChecker, DeliveryChecker];
   status: GatewayStatus | undefined;
   reload: ReloadReport | undefined;
   isReady = false;
   /** Messages per second, for each publisher. */
   rate: number;
-  readonly #saved: SavedLab | undefined;
+  /** The counters when all harm so far had its incident. */
+  #explained: Snapshot;
   readonly #ackNumbers = new Map<Participant, Map<number, number>>();
   /** The number of messages due at the current rate, including a fraction. */
   #messagesDue = 0;
@@ -116,10 +69,7 @@ export class Lab {
   #lastTick = performance.now();
 
   constructor(rate: number) {
-    this.#saved = takeSavedLab();
-    this.group = sessionStorage.getItem(GROUP_KEY) ?? `lab-${randomId(3)}`;
-    sessionStorage.setItem(GROUP_KEY, this.group);
-    this.rate = this.#saved?.rate ?? rate;
+    this.rate = savedLab?.rate ?? rate;
     const listener = {
       onTrace: (participant: Participant, event: TraceEvent) =>
         this.#onTrace(participant, event),
@@ -140,6 +90,17 @@ export class Lab {
       new Subscriber("S2", "Subscriber 2", "protobuf", listener),
     ];
     this.participants = [...this.publishers, ...this.subscribers];
+    for (const [index, subscriber] of this.subscribers.entries()) {
+      subscriber.checker = checkerAfterReload(index);
+    }
+    this.smallHubCheckers = [checkerAfterReload(2), checkerAfterReload(3)];
+    this.#explained = snapshot(this);
+  }
+
+  /** The checkers of all subscribers that the totals count. */
+  get checkers(): DeliveryChecker[] {
+    const own = this.subscribers.map(({ checker }) => checker);
+    return [...own, ...this.smallHubCheckers];
   }
 
   async start(): Promise<void> {
@@ -151,7 +112,7 @@ export class Lab {
     ]);
     // On a first visit, subscribers must join before anything is published.
     // After a reload, all clients reconnect at once.
-    if (this.#saved === undefined) await subscribed;
+    if (savedLab === undefined) await subscribed;
     const published = await Promise.all(
       this.publishers.map((publisher) => publisher.start(this.group)),
     );
@@ -165,34 +126,31 @@ export class Lab {
     this.isReady = true;
     this.#lastTick = performance.now();
     setInterval(() => this.#tick(), TICK_MS);
-    addEventListener("pagehide", () => this.#save());
-    if (this.#saved !== undefined) {
-      await this.#reportReload(
-        this.#saved,
-        published[1]?.resumed === true,
-        protobufStart?.resumed === true,
+    saveOnLeave(() => saveLab(this));
+    if (savedLab !== undefined) {
+      const isResumed = [published[1], protobufStart].every(
+        (start) => start?.resumed,
       );
+      await this.#reportReload(savedLab, isResumed);
     }
   }
 
   /** Cuts or stalls the socket of a participant, or loses its next ack. */
-  async injectFault(
-    fault: SocketFault,
-    target: Participant,
-  ): Promise<Incident> {
+  injectFault(fault: SocketFault, target: Participant): Promise<Incident> {
     const titles: Record<SocketFault, string> = {
       cut: `${target.name} was cut off`,
       stall: `${target.name} was frozen for ${STALL_MS / 1000} s`,
       "lose-next-ack": `${target.name} was cut off before its ack`,
     };
-    const incident = this.#startIncident(
+    const incident = new Incident(
+      this,
       titles[fault],
       [target],
       fault !== "stall",
     );
-    this.#addFaultMarker(target, fault === "stall" ? "frozen" : "cut off");
-    const droppedBefore = target.drops;
     return this.#runIncident(incident, async () => {
+      this.#addFaultMarker(target, fault === "stall" ? "frozen" : "cut off");
+      const isBack = watchReconnects([target]);
       if (fault === "cut") this.#publish(CUT_BURST_MESSAGES);
       await injectFault(
         fault,
@@ -205,9 +163,7 @@ export class Lab {
       if (fault === "stall") {
         await this.#stall(target);
       } else {
-        await this.#until(
-          () => target.drops > droppedBefore && target.socket === "open",
-        );
+        await this.#until(isBack);
       }
     });
   }
@@ -228,23 +184,22 @@ export class Lab {
   }
 
   /** Kills the gateway's process and waits for its restart. */
-  async #killGateway(): Promise<Incident> {
-    const incident = this.#startIncident(
+  #killGateway(): Promise<Incident> {
+    const incident = new Incident(
+      this,
       "The gateway was killed",
       this.participants,
       true,
     );
-    this.#addFaultMarker(undefined, "gateway killed");
-    const boot = this.status?.boot;
-    const before = this.participants.map(({ drops }) => drops);
+    if (this.keepsSessionsInMemory) {
+      incident.lossReason = "This gateway keeps sessions only in memory.";
+    }
     return this.#runIncident(incident, async () => {
+      this.#addFaultMarker(undefined, "gateway killed");
+      const boot = this.status?.boot;
+      const areBack = watchReconnects(this.participants);
       await restartGateway();
-      const isBack = (participant: Participant, index: number) =>
-        participant.drops > (before[index] ?? 0) &&
-        participant.socket === "open";
-      await this.#until(
-        () => this.status?.boot !== boot && this.participants.every(isBack),
-      );
+      await this.#until(() => this.status?.boot !== boot && areBack());
     });
   }
 
@@ -252,25 +207,21 @@ export class Lab {
    * In a cluster, kills the gateway that has a participant's socket, and
    * records where its sessions move.
    */
-  async #killGatewayOf({ node, connectionId }: Participant): Promise<Incident> {
+  #killGatewayOf({ node, connectionId }: Participant): Promise<Incident> {
     const affected = this.participants.filter(
       (participant) => participant.node === node,
     );
-    const incident = this.#startIncident(
+    const incident = new Incident(
+      this,
       `Gateway ${node} was killed`,
       affected,
       true,
     );
-    this.#addFaultMarker(undefined, `${node} killed`);
-    const before = affected.map(({ drops }) => drops);
     return this.#runIncident(incident, async () => {
+      this.#addFaultMarker(undefined, `${node} killed`);
+      const areBack = watchReconnects(affected);
       await restartGateway(connectionId);
-      await this.#until(() =>
-        affected.every(
-          ({ drops, node }, index) =>
-            drops > (before[index] ?? 0) && node !== undefined,
-        ),
-      );
+      await this.#until(() => areBack() && this.knowsGateways);
       incident.moves = affected.map(({ name, node: newNode }) =>
         newNode === node
           ? `${name} came back to ${node}`
@@ -283,15 +234,18 @@ export class Lab {
     return this.status?.store === "nats";
   }
 
-  /** Publishes many messages at once. */
-  async flood(): Promise<Incident> {
-    const incident = this.#startIncident(
-      `${FLOOD_MESSAGES.toLocaleString("en")} messages were sent at once`,
-      this.publishers,
-      false,
+  get keepsSessionsInMemory(): boolean {
+    return (
+      this.status?.store === "memory" || this.status?.durability === "memory"
     );
-    this.#addFaultMarker(undefined, "flood");
+  }
+
+  /** Publishes many messages at once. */
+  flood(): Promise<Incident> {
+    const title = `${FLOOD_MESSAGES.toLocaleString("en")} messages were sent at once`;
+    const incident = new Incident(this, title, this.publishers, false);
     return this.#runIncident(incident, async () => {
+      this.#addFaultMarker(undefined, "flood");
       this.#publish(FLOOD_MESSAGES / this.publishers.length);
     });
   }
@@ -302,44 +256,87 @@ export class Lab {
     location.reload();
   }
 
-  #startIncident(
-    title: string,
-    targets: readonly Participant[],
-    drops: boolean,
-  ): Incident {
-    const incident = new Incident(
-      title,
-      targets,
-      this.publishers,
-      this.subscribers,
-      drops,
-    );
-    this.incidents.unshift(incident);
-    this.incidents.length = Math.min(this.incidents.length, INCIDENTS_MAX);
-    return incident;
+  /** Lists a fault that has its own clients, and its own outcome. */
+  async report(title: string, inject: () => Promise<Outcome>): Promise<void> {
+    const incident = new Incident(this, title, [], false);
+    this.#list(incident);
+    try {
+      incident.conclude(await inject());
+    } catch (error) {
+      incident.fail(error);
+    }
+    this.#list(incident);
   }
 
+  /**
+   * Lists an incident that has just begun or ended. The page's verdict is the
+   * first one, so a quick fault must not hide the outcome of a slow one.
+   */
+  #list(incident: Incident): void {
+    const running = this.#running.filter((other) => other !== incident);
+    const ended = this.incidents.filter(
+      (other) => other !== incident && other.state !== "running",
+    );
+    const ordered =
+      incident.state === "running"
+        ? [incident, ...running, ...ended]
+        : [...running, incident, ...ended];
+    this.incidents = ordered.slice(0, INCIDENTS_MAX);
+  }
+
+  get #running(): Incident[] {
+    return this.incidents.filter(({ state }) => state === "running");
+  }
+
+  /**
+   * Injects a fault, and waits for its outcome. If the same fault is still
+   * running, as after a double click, only waits for that one.
+   */
   async #runIncident(
     incident: Incident,
-    inject: () => Promise<void>,
+    inject: () => Promise<void> = async () => {},
   ): Promise<Incident> {
+    const same = this.#running.find(({ title }) => title === incident.title);
+    if (same !== undefined) {
+      await this.#until(() => same.state !== "running");
+      return same;
+    }
+    this.#list(incident);
     const timer = setInterval(() => incident.watch(), TICK_MS / 2);
     try {
       await inject();
       await this.#fence();
       incident.close();
+      this.#explained = snapshot(this);
     } catch (error) {
-      incident.fail(error instanceof Error ? error.message : String(error));
+      incident.fail(error);
     } finally {
       clearInterval(timer);
     }
+    this.#list(incident);
     return incident;
+  }
+
+  /**
+   * Gives harm that no button has caused, such as that of a network outage, its
+   * own incident.
+   */
+  #reportUnplannedHarm(): void {
+    if (this.#running.length > 0) return;
+    const before = this.#explained;
+    this.#explained = snapshot(this);
+    const harm = ({ counts }: Snapshot) => harmOf(counts) + counts.replaced;
+    if (harm(this.#explained) <= harm(before)) return;
+    const title = "Something broke without a button";
+    void this.#runIncident(
+      new Incident(this, title, this.participants, true, before),
+    );
   }
 
   /**
    * Publishes one more message from each publisher, and waits until all
    * subscribers have it. Sessions deliver in order, so any earlier message that
-   * is still missing is lost.
+   * is still missing has then been counted.
    */
   async #fence(): Promise<void> {
     const passed = this.publishers.map(async (publisher) => {
@@ -349,14 +346,26 @@ export class Lab {
           subscriber.deliveryOf(publisher.id, number),
         ),
       );
-      for (const { checker } of this.subscribers) {
-        checker.finalize(publisher.id, number);
-      }
     });
     // A subscriber whose session was replaced may miss that message. Any later
     // one serves the same purpose.
     const timer = setInterval(() => this.#publish(1), FENCE_RETRY_MS);
     await Promise.all(passed).finally(() => clearInterval(timer));
+    this.#fenceFormerPublishers();
+  }
+
+  /**
+   * A publisher that ended with an earlier page can't send a fence, but all its
+   * messages precede the others' fences. So each subscriber should have what
+   * the other one has.
+   */
+  #fenceFormerPublishers(): void {
+    const checkers = this.subscribers.map(({ checker }) => checker);
+    for (const id of checkers.flatMap(({ publishers }) => publishers)) {
+      if (this.#indexOf(id) !== undefined) continue;
+      const last = Math.max(...checkers.map((checker) => checker.largest(id)));
+      for (const checker of checkers) checker.skipTo(id, last);
+    }
   }
 
   /**
@@ -402,6 +411,7 @@ export class Lab {
   }
 
   #tick(): void {
+    this.#reportUnplannedHarm();
     const now = performance.now();
     const perSecond = this.rate * this.publishers.length;
     // Timers are throttled in a background tab. Catch up by at most one second.
@@ -420,6 +430,10 @@ export class Lab {
     const lane = this.participants.indexOf(participant);
     const at = performance.now();
     participant.count(event);
+    // Only a frame shows that the official client has resumed its session.
+    if (event.kind === "opened" && event.resuming && this.isReady) {
+      this.#publish(1);
+    }
     if (event.kind === "closed") this.timeline.down(lane, at);
     if (event.kind === "resumed" || event.kind === "connected") {
       this.timeline.up(lane, at);
@@ -537,126 +551,40 @@ export class Lab {
     }
   }
 
-  #save(): void {
-    const side = (
-      publisher: Publisher,
-      { connectionId, checker }: Subscriber,
-    ): SavedClients => ({
-      subscriber: connectionId ?? "",
-      seen: this.publishers
-        .filter(({ id }) => checker.isTracking(id))
-        .map(({ id }) => [id, checker.largest(id)]),
-      lost: checker.lost,
-      duplicated: checker.duplicated,
-      awaitingAck: publisher.awaitingAck,
+  async #reportReload(saved: SavedLab, isResumed: boolean): Promise<void> {
+    const incident = new Incident(this, "The page was reloaded", [], false);
+    let acked: number[] = [];
+    await this.#runIncident(incident, async () => {
+      ({ acked } = await this.publishers[1].restoredPublishes());
     });
-    const saved: SavedLab = {
-      rate: this.rate,
-      official: side(this.publishers[0], this.subscribers[0]),
-      protobuf: side(this.publishers[1], this.subscribers[1]),
-    };
-    sessionStorage.setItem(SAVED_LAB_KEY, JSON.stringify(saved));
-  }
-
-  async #reportReload(
-    saved: SavedLab,
-    publisherResumed: boolean,
-    subscriberResumed: boolean,
-  ): Promise<void> {
-    const incident = this.#startIncident("The page was reloaded", [], false);
-    await this.#runIncident(incident, async () => {});
     if (incident.state === "failed") return;
-    const { acked } = await this.publishers[1].restoredPublishes();
-    // Publishers that ended with the previous page can't send a fence. All
-    // their messages precede the other publishers' fences.
-    for (const { checker } of this.subscribers) checker.finalizeAll();
-    const awaitingAck = new Set(saved.protobuf.awaitingAck);
-    const sentAgain = acked.filter((number) => awaitingAck.has(number)).length;
-    const [official, protobuf] = this.subscribers;
-    this.reload = {
-      official: {
-        ...this.#subscriberSide(official, saved.official, false),
-        sentAgain: 0,
-        sentFirst: 0,
-        uncertain: saved.official.awaitingAck.length,
-      },
-      protobuf: {
-        ...this.#subscriberSide(
-          protobuf,
-          saved.protobuf,
-          publisherResumed && subscriberResumed,
-        ),
-        sentAgain,
-        sentFirst: acked.length - sentAgain,
-        uncertain: awaitingAck.size - sentAgain,
-      },
-    };
-    const { missed, duplicated, uncertain, isSameSession } =
-      this.reload.protobuf;
-    const unknown = uncertain > 0 ? `, ${uncertain} in doubt` : "";
-    const officialMissed = this.reload.official.missed;
-    incident.summary = `Our protobuf client ${isSameSession ? "kept" : "lost"} its session and missed ${plural(missed, "message")}. The official client needed a new session and missed ${officialMissed}.`;
-    incident.text = `Page reloaded · protobuf client: ${isSameSession ? "same session" : "new session"}, ${sentAgain} sent again${unknown}, ${missed} lost, ${duplicated} duplicated · official client: new session, ${plural(officialMissed, "message")} missed`;
-  }
-
-  #subscriberSide(
-    { connectionId, checker, isRestored }: Subscriber,
-    before: SavedClients,
-    isResumed: boolean,
-  ): Pick<
-    ReloadSide,
-    | "isSameSession"
-    | "connectionBefore"
-    | "connectionAfter"
-    | "missed"
-    | "duplicated"
-  > {
-    return {
-      isSameSession: isResumed && connectionId === before.subscriber,
-      connectionBefore: before.subscriber,
-      connectionAfter: connectionId ?? "",
-      missed: isRestored
-        ? checker.lost - before.lost
-        : checker.lost + this.#missedBetween(before.seen, checker),
-      duplicated: isRestored
-        ? checker.duplicated - before.duplicated
-        : checker.duplicated,
-    };
-  }
-
-  /**
-   * Counts the messages missed between two sessions. `seen` has the first one's
-   * largest numbers, and `checker` checks the second.
-   */
-  #missedBetween(seen: SavedClients["seen"], checker: DeliveryChecker): number {
-    return seen.reduce((missed, [id, largest]) => {
-      // For a publisher that ended with the previous page, take its last number
-      // from a session that survived.
-      const next =
-        checker.first(id) ??
-        Math.max(
-          ...this.subscribers.map((subscriber) =>
-            subscriber.checker.largest(id),
-          ),
-        ) + 1;
-      return missed + Math.max(0, next - largest - 1);
-    }, 0);
+    this.reload = compareReload(this, saved, acked, isResumed);
+    incident.conclude(describeReload(this.reload, tally(this.checkers)));
   }
 }
 
-function takeSavedLab(): SavedLab | undefined {
-  const text = sessionStorage.getItem(SAVED_LAB_KEY);
-  sessionStorage.removeItem(SAVED_LAB_KEY);
-  if (text === null) return undefined;
-  try {
-    const saved = JSON.parse(text) as SavedLab;
-    // Another version of the page may have stored a different format.
-    const isValid = [saved.official, saved.protobuf].every(
-      ({ seen, awaitingAck }) =>
-        Array.isArray(seen) && Array.isArray(awaitingAck),
+/**
+ * Continues one of {@link Lab.checkers} from before a reload. A new page knows
+ * that it may have missed messages, so that counts as a notice, also for a
+ * trial that the reload broke off. A client that has stored its session
+ * replaces this checker with the one stored there.
+ */
+function checkerAfterReload(index: number): DeliveryChecker {
+  const checker =
+    parseChecker(savedLab?.checkers[index] ?? "") ?? new DeliveryChecker();
+  checker.giveUp();
+  return checker;
+}
+
+/**
+ * Returns a condition that holds once all of the participants have reconnected,
+ * including those that are already offline.
+ */
+function watchReconnects(participants: readonly Participant[]): () => boolean {
+  const before = participants.map(({ reconnects }) => reconnects);
+  return () =>
+    participants.every(
+      ({ reconnects, socket }, index) =>
+        reconnects !== before[index] && socket === "open",
     );
-    return isValid ? saved : undefined;
-  } catch {
-    return undefined;
-  }
 }

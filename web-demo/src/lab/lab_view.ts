@@ -7,9 +7,13 @@ import { Card } from "./cards.js";
 import { Controls } from "./controls.js";
 import { GuardComparison } from "./guard_comparison.js";
 import { waitingFor } from "./incident.js";
-import { Lab, type ReloadReport } from "./lab.js";
+import { Lab } from "./lab.js";
+import { LimitsView } from "./limits_view.js";
 import { Plot } from "./plots.js";
+import { missingOf, type ReloadReport } from "./reload.js";
+import { savedLab } from "./saved_lab.js";
 import { TimelineView } from "./timeline_view.js";
+import { Totals } from "./totals.js";
 import { Tour } from "./tour.js";
 
 const DEFAULT_RATE = 2;
@@ -22,11 +26,7 @@ export class LabView {
   readonly #lab = new Lab(DEFAULT_RATE);
   readonly #cards: Card[];
   readonly #controls: Controls;
-  readonly #totals: {
-    output: HTMLElement;
-    value: () => number;
-    isBad: boolean;
-  }[] = [];
+  readonly #totals = new Totals();
   readonly #tour = new Tour(this.#lab);
   readonly #headline = h("b");
   readonly #story = h("p", { class: "story" });
@@ -64,7 +64,7 @@ export class LabView {
     ]);
     this.#waiting = new Plot("Waiting", [
       { label: "for an ack", color: "p1" },
-      { label: "at the gateway", color: "s1" },
+      { label: "for delivery", color: "s1" },
     ]);
     this.element = h(
       "div",
@@ -77,17 +77,13 @@ export class LabView {
         ".",
       ),
       this.#tour.element,
-      h(
-        "section",
-        { class: "verdict panel", "aria-label": "Verdict" },
-        this.#totalsList(),
-        this.#storyBox,
-      ),
+      this.#verdict(),
       this.#tour.nextSteps.choices,
       new TimelineView(lab.timeline, names).element,
       this.#tour.nextSteps.sample,
       this.#controls.element,
       this.#reload,
+      new LimitsView(lab).element,
       new GuardComparison().element,
       h(
         "section",
@@ -119,55 +115,30 @@ export class LabView {
     setInterval(() => this.#refresh(), REFRESH_MS);
     setInterval(() => this.#plot(), 1_000);
     void lab.start();
+    // The view enters the document after this constructor.
+    queueMicrotask(() =>
+      document.getElementById(savedLab?.focus ?? "")?.focus(),
+    );
   }
 
   show(): void {
     this.#refresh();
   }
 
-  #totalsList(): HTMLElement {
-    const sum =
-      (count: (subscriber: Lab["subscribers"][number]) => number) => () =>
-        this.#lab.subscribers.reduce(
-          (total, subscriber) => total + count(subscriber),
-          0,
-        );
-    const list = h("dl", { class: "totals" });
-    const add = (
-      key: string,
-      label: string,
-      value: () => number,
-      isBad: boolean,
-    ) => {
-      const output = h("dd", { "data-total": key }, "0");
-      this.#totals.push({ output, value, isBad });
-      list.append(h("div", {}, h("dt", {}, label), output));
-    };
-    add(
-      "delivered",
-      "delivered",
-      sum(({ checker }) => checker.delivered),
-      false,
+  #verdict(): HTMLElement {
+    const verdict = h(
+      "section",
+      { class: "verdict panel", "aria-label": "Verdict" },
+      this.#totals.element,
+      this.#storyBox,
     );
-    add(
-      "lost",
-      "lost",
-      sum(({ checker }) => checker.lost),
-      true,
-    );
-    add(
-      "duplicated",
-      "duplicated",
-      sum(({ checker }) => checker.duplicated),
-      true,
-    );
-    add(
-      "out-of-order",
-      "out of order",
-      sum(({ checker }) => checker.outOfOrder),
-      true,
-    );
-    return list;
+    new ResizeObserver(() =>
+      this.element.style.setProperty(
+        "--verdict-height",
+        `${verdict.offsetHeight}px`,
+      ),
+    ).observe(verdict);
+    return verdict;
   }
 
   #refresh(): void {
@@ -176,13 +147,7 @@ export class LabView {
     for (const card of this.#cards) card.refresh();
     this.#tour.refresh();
     this.#controls.refresh();
-    for (const { output, value, isBad } of this.#totals) {
-      const now = value();
-      setText(output, now.toLocaleString("en"));
-      output.dataset.value = String(now);
-      output.classList.toggle("good", isBad && now === 0);
-      output.classList.toggle("bad", isBad && now > 0);
-    }
+    this.#totals.show(this.#lab.checkers);
     this.#renderSummary();
     this.#renderIncidents();
     this.#renderReload();
@@ -240,10 +205,9 @@ export class LabView {
   #renderGateway(): void {
     const { status } = this.#lab;
     if (status === undefined) return;
-    const keeps =
-      status.store === "memory" || status.durability === "memory"
-        ? "keeps sessions in memory: a kill ends them"
-        : `keeps sessions on disk (durability ${status.durability})`;
+    const keeps = this.#lab.keepsSessionsInMemory
+      ? "keeps sessions in memory: a kill ends them"
+      : `keeps sessions on disk (durability ${status.durability})`;
     const who = this.#lab.isCluster
       ? `A cluster of gateways ${status.version} keeps sessions in NATS`
       : `Gateway ${status.version}, process ${status.process}, ${keeps}`;
@@ -287,7 +251,7 @@ function howItWorks(): HTMLElement {
     ],
     [
       "Delivering",
-      "The gateway numbers the messages of each session, and keeps them until the client confirms them.",
+      "The gateway numbers the messages of each session, and keeps them in the session’s outbox until the client confirms them. If that buffer overflows, the gateway ends the session, and drops nothing silently.",
     ],
     [
       "Coming back",
@@ -335,14 +299,14 @@ function reloadTable({ official, protobuf }: ReloadReport): Node[] {
     [
       "missed",
       "Messages the subscriber missed",
-      String(official.missed),
-      String(protobuf.missed),
+      String(missingOf(official)),
+      String(missingOf(protobuf)),
     ],
     [
       "duplicated",
       "Delivered twice",
-      String(official.duplicated),
-      String(protobuf.duplicated),
+      String(official.change.duplicated),
+      String(protobuf.change.duplicated),
     ],
     [
       "unanswered",

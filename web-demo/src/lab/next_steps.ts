@@ -33,13 +33,22 @@ export class NextSteps {
     h("pre", {}, SAMPLE),
     h("p", {}, "Run it with the client URL that “oncewire dev” printed:"),
     h("pre", {}, COMMANDS),
+    h(
+      "p",
+      {},
+      "With --tls, Node.js must trust the gateway’s certificate. Put the setting ",
+      h("code", {}, "NODE_EXTRA_CA_CERTS=…"),
+      " that “oncewire dev” printed in front of ",
+      h("code", {}, "node"),
+      ".",
+    ),
   );
 
   constructor() {
     const connect = h("button", { type: "button" }, "Connect your own client");
     onClick(connect, () => {
-      this.sample.scrollIntoView({ block: "center" });
-      this.sample.focus();
+      this.sample.scrollIntoView();
+      this.sample.focus({ preventScroll: true });
     });
     this.choices = h(
       "section",

@@ -16,6 +16,7 @@ import {
 import { negotiate } from "../gateway.js";
 import { randomId } from "../random.js";
 import { DeliveryChecker, parseChecker } from "./delivery_checker.js";
+import { tabGroup } from "./saved_lab.js";
 
 /**
  * The maximum number of publishes in flight per publisher. Further ones wait in
@@ -86,6 +87,8 @@ export abstract class Participant {
   /** The time of the last disconnect, from `performance.now()`. */
   downAt: number | undefined;
   lastOutageMs: number | undefined;
+  /** Why the latest lost session ended, if the client knows. */
+  lossReason = "";
   protected link!: Link;
 
   constructor(
@@ -100,18 +103,26 @@ export abstract class Participant {
     return this.link.connectionId;
   }
 
+  get reconnects(): number {
+    return this.sockets.resumed + this.sockets.replaced;
+  }
+
   /** Updates the counters for a socket event. */
   abstract count(event: TraceEvent): void;
 
   protected open(
     hooks: Pick<
       ProtobufLinkListener,
-      "onMessage" | "saveState" | "restoreState"
+      "onMessage" | "onGap" | "saveState" | "restoreState"
     >,
   ): void {
     const getUrl = async () => (await negotiate(this.label.toLowerCase())).url;
     const listener: LinkListener = {
       onMessage: hooks.onMessage,
+      onGap: hooks.onGap,
+      onSessionLost: (reason) => {
+        this.lossReason = reason;
+      },
       onSession: (_, isFirst) => {
         if (!isFirst) this.sockets.replaced++;
         this.#onSessionReady();
@@ -124,7 +135,7 @@ export abstract class Participant {
     this.link =
       this.kind === "official"
         ? new OfficialLink(getUrl, listener)
-        : new ProtobufLink(`lab-${this.label}`, getUrl, {
+        : new ProtobufLink(`${tabGroup}-${this.label}`, getUrl, {
             ...hooks,
             ...listener,
           });
@@ -225,6 +236,7 @@ export class Publisher extends Participant {
     super(label, name, kind, listener);
     this.open({
       onMessage: () => {},
+      onGap: () => {},
       saveState: () => JSON.stringify(this.#state),
       restoreState: (application) => {
         this.#state = parsePublisherState(application) ?? this.#state;
@@ -406,8 +418,6 @@ export class Publisher extends Participant {
 export class Subscriber extends Participant {
   readonly role = "subscriber";
   checker = new DeliveryChecker();
-  /** True if the checker's state was restored after a reload. */
-  isRestored = false;
   /**
    * The number of redelivered frames that the client dropped by their sequence
    * id.
@@ -424,12 +434,11 @@ export class Subscriber extends Participant {
     super(label, name, kind, listener);
     this.open({
       onMessage: (_, content) => this.#onMessage(content),
+      onGap: () => this.checker.notify(),
       saveState: () => JSON.stringify(this.checker.state),
       // Continue checking from the state before the reload.
       restoreState: (application) => {
-        const checker = parseChecker(application);
-        this.isRestored = checker !== undefined;
-        this.checker = checker ?? this.checker;
+        this.checker = parseChecker(application) ?? this.checker;
       },
     });
   }

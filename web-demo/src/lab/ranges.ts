@@ -18,11 +18,9 @@ export class Ranges {
     return this.#ranges;
   }
 
-  /** Counts the numbers up to and including `last`. */
-  count(last = Number.MAX_SAFE_INTEGER): number {
+  count(): number {
     return this.#ranges.reduce(
-      (sum, range) =>
-        sum + Math.max(0, Math.min(range[1], last) - range[0] + 1),
+      (sum, [first, last]) => sum + last - first + 1,
       0,
     );
   }

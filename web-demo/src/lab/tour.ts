@@ -1,5 +1,5 @@
 /** The guided tour: three buttons that inject increasingly severe faults. */
-import { h, onClick, setText } from "../dom.js";
+import { h, onClick, setEnabled, setText } from "../dom.js";
 import type { Incident } from "./incident.js";
 import { FLOOD_MESSAGES, type Lab, STALL_MS } from "./lab.js";
 import { NextSteps } from "./next_steps.js";
@@ -126,7 +126,6 @@ class Step {
     setText(this.#hint, hint);
     this.button.dataset.state = this.state;
     this.button.classList.toggle("primary", isNext);
-    // The `disabled` attribute would make the button lose keyboard focus.
-    this.button.setAttribute("aria-disabled", String(!canPress));
+    setEnabled(this.button, canPress);
   }
 }

@@ -23,6 +23,13 @@ export interface LinkListener {
    * session.
    */
   onSession(connectionId: string, isFirst: boolean): void;
+  /** Called when the client gives a session up. The reason may be empty. */
+  onSessionLost(reason: string): void;
+  /**
+   * Called when the client gives notice that messages may be missing, before
+   * any later message.
+   */
+  onGap(): void;
   trace?: TraceListener;
 }
 

@@ -43,6 +43,16 @@ export class OfficialLink implements Link {
     this.#client.on("group-message", ({ message }) =>
       listener.onMessage(message.group, message.data),
     );
+    // The client emits this only when it can't resume, and it never catches up.
+    this.#client.on("disconnected", ({ message }) => {
+      listener.onSessionLost(message?.message ?? "");
+      listener.onGap();
+    });
+    // The client tries only once, and would then miss everything.
+    this.#client.on(
+      "rejoin-group-failed",
+      ({ group }) => void this.join(group),
+    );
     this.#client.on("connected", ({ connectionId }) => {
       const isFirst = this.#connectionId === undefined;
       this.#connectionId = connectionId;

@@ -30,6 +30,7 @@ export class ProtobufLink implements Link {
   readonly kind = "protobuf";
   readonly #client: OncewireClient;
   readonly #listener: ProtobufLinkListener;
+  #started: Promise<StartResult> | undefined;
 
   /** `name` identifies the session within the tab. */
   constructor(
@@ -61,8 +62,15 @@ export class ProtobufLink implements Link {
       trace({ kind: "closed", code }),
     );
     this.#client.on("frame", (event) => trace(toTrace(event)));
-    // The lab counts the missing messages itself.
-    this.#client.on("gap", () => {});
+    this.#client.on("sessionLost", ({ reason }) =>
+      listener.onSessionLost(reason),
+    );
+    this.#client.on("gap", async ({ group }) => {
+      // Restoring the state would overwrite the notice.
+      await this.#started;
+      // A gap without a group concerns direct messages, which the lab lacks.
+      if (group !== undefined) listener.onGap();
+    });
     this.#client.on("error", reportUnlessOffline);
   }
 
@@ -70,7 +78,12 @@ export class ProtobufLink implements Link {
     return this.#client.connectionId;
   }
 
-  async start(): Promise<StartResult> {
+  start(): Promise<StartResult> {
+    this.#started = this.#start();
+    return this.#started;
+  }
+
+  async #start(): Promise<StartResult> {
     const started = await this.#client.start();
     if (typeof started.state === "string") {
       this.#listener.restoreState(started.state);

@@ -4,7 +4,7 @@
  */
 import type { StreamText } from "oncewire-client";
 
-import { h, onClick, setText } from "../dom.js";
+import { h, onClick, setEnabled, setText } from "../dom.js";
 import { Question, WORKER_NAMES } from "./question.js";
 import { ANSWER, FREEZE_SECONDS, QUESTION } from "./script.js";
 import type { Supervisor } from "./supervisor.js";
@@ -159,10 +159,9 @@ export class WorkersView {
     setText(this.#totals.complete, withStatus(attempts, "complete").length);
     this.#totals.complete.className = state;
 
-    // The `disabled` attribute would make a button lose keyboard focus.
-    this.#askButton.ariaDisabled = String(state === "running");
-    this.#killButton.ariaDisabled = String(!this.#victim());
-    this.#freezeButton.ariaDisabled = String(!this.#victim());
+    setEnabled(this.#askButton, state !== "running");
+    setEnabled(this.#killButton, this.#victim() !== undefined);
+    setEnabled(this.#freezeButton, this.#victim() !== undefined);
 
     const latest = attempts.at(-1);
     this.#reply.dataset.status = latest?.status ?? "none";
@@ -323,8 +322,6 @@ function button(
     h("b", {}, title),
     h("small", {}, hint),
   );
-  onClick(element, () => {
-    if (element.ariaDisabled !== "true") action();
-  });
+  onClick(element, action);
   return element;
 }
