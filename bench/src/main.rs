@@ -64,6 +64,7 @@ enum Command {
     Floods(command::floods::FloodsArgs),
     Crowds(command::crowds::CrowdsArgs),
     Peers(command::peers::PeersArgs),
+    Durable(command::durable::DurableArgs),
     Compression(command::compression::CompressionArgs),
     Baseline(baseline::BaselineArgs),
 }
@@ -91,6 +92,7 @@ fn main() -> Result<()> {
         Command::Fold(args) => command::fold::run(&args),
         Command::Store(args) => command::store::run(&args),
         Command::Peers(args) => command::peers::run(&args),
+        Command::Durable(args) => command::durable::run(&args),
         Command::Compression(args) => command::compression::run(&args),
         Command::Baseline(args) => match baseline::run(&args)? {},
     }

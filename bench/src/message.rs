@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use memchr::memmem;
-use oncewire_protocol::log::MESSAGE_ID_KEY;
+use oncewire_core::log::MESSAGE_ID_KEY;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 

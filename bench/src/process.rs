@@ -123,7 +123,7 @@ impl RunningServer {
     pub fn subject(&self) -> Subject {
         Subject {
             endpoint: self.endpoint.clone(),
-            pid: self.pid(),
+            pids: vec![self.pid()],
         }
     }
 }

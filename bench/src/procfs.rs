@@ -39,6 +39,18 @@ impl CpuTime {
         Ok(Self(threads))
     }
 
+    /// Like [`CpuTime::of_process`], for the threads of several processes.
+    ///
+    /// # Errors
+    /// See [`CpuTime::of_process`].
+    pub fn of_processes(pids: &[u32]) -> Result<Self> {
+        let mut threads = BTreeMap::new();
+        for &pid in pids {
+            threads.extend(Self::of_process(pid)?.0);
+        }
+        Ok(Self(threads))
+    }
+
     /// Returns the CPU time used since `earlier`, excluding threads that exited in between.
     pub fn since(&self, earlier: &Self) -> Duration {
         let used = |(thread, now): (&u32, &u64)| {
@@ -230,6 +242,14 @@ mod tests {
         let earlier = CpuTime(BTreeMap::from([(1, 100), (2, 50)]));
         let later = CpuTime(BTreeMap::from([(1, 130), (3, 7)]));
         assert_eq!(later.since(&earlier), Duration::from_nanos(37));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_cpu_time_of_several_processes_has_the_threads_of_each() {
+        let pids = [std::process::id(), std::os::unix::process::parent_id()];
+        let CpuTime(threads) = CpuTime::of_processes(&pids).unwrap();
+        assert!(pids.iter().all(|pid| threads.contains_key(pid)));
     }
 
     #[test]

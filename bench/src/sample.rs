@@ -4,7 +4,7 @@
 //! `JSON.stringify` gives, so a server that parses it passes on the same bytes.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::message::Stamp;
 

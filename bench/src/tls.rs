@@ -40,7 +40,7 @@ impl Identity {
         let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
         let provider = CryptoProvider {
             cipher_suites,
-            ..ring::default_provider()
+            ..oncewire::crypto::provider()
         };
         let config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()?

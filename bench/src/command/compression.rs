@@ -3,6 +3,7 @@
 use std::io::{self, Write as _};
 
 use anyhow::{Result, ensure};
+use clap::ValueEnum as _;
 use memchr::memmem;
 use oncewire_protocol::wire::frame_header_bytes;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ use crate::peers::page;
 use crate::peers::results::Results;
 use crate::peers::rounds::{self, RunArgs};
 use crate::peers::scenario::Scenario;
+use crate::peers::server::Server;
 use crate::process::ScratchDirectory;
 use crate::report::{self, Figures};
 use crate::sample;
@@ -74,12 +76,20 @@ pub struct Values {
 /// server did.
 pub fn run(args: &CompressionArgs) -> Result<()> {
     let formats = measure_formats(&args.run.gateway)?;
-    let mut progress = rounds::run("compression", &args.run, &Scenario::COMPRESSED, None)?;
+    let servers = Server::value_variants();
+    let mut progress = rounds::run(
+        "compression",
+        &args.run,
+        servers,
+        &Scenario::COMPRESSED,
+        None,
+    )?;
     let values = Values {
         servers: std::mem::take(&mut progress.results),
         formats,
     };
     let mut out = io::stderr();
+    write!(out, "{}", page::COMPRESSED.overview(&values.servers))?;
     writeln!(out, "{}", page::COMPRESSED.tables(&values.servers))?;
     writeln!(out, "{}\n", page::idle_cost(&values.servers))?;
     write!(out, "{}", formats_table(&values.formats))?;

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use oncewire_protocol::hub::{
-    ACK_FLOORS_PER_RECORD_MAX, Hub, HubConfig, Input, ack_floor_delay_ms,
-};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{ACK_FLOORS_PER_RECORD_MAX, Hub, HubConfig, Input, ack_floor_delay_ms};
+use oncewire_core::log::{
     AckFloor, AckRecord, Body, BootId, DeliveryCounts, MessageRecord, NodeName, Offset, Opened,
     Proposer, Published, Record, SequenceIdGenerator, SessionIdentity, SessionRecord, Time,
 };
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::session::MemoryBudget;
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Metadata, Payload, PayloadKind, Subprotocol, UserId,
 };
@@ -312,6 +310,7 @@ impl Log {
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
                 address: None,
+                is_hidden: false,
             },
             roles: ["webpubsub.sendToGroup".to_owned()].into(),
             groups,
@@ -345,6 +344,7 @@ impl Log {
             },
             metadata: Metadata::default(),
             client: None,
+            is_latest: false,
         };
         let body = Body::Message(MessageRecord::Published(published));
         self.append(self.sessions[publisher].gateway, body);

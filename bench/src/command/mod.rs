@@ -4,6 +4,7 @@ pub mod accept;
 pub mod capacity;
 pub mod compression;
 pub mod crowds;
+pub mod durable;
 pub mod exactly_once;
 pub mod fanout;
 pub mod floods;

@@ -5,11 +5,13 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
+use clap::ValueEnum as _;
 use serde_json::json;
 
 use crate::peers::page;
 use crate::peers::rounds::{self, Progress, RunArgs};
 use crate::peers::scenario::Scenario;
+use crate::peers::server::Server;
 use crate::report;
 
 /// Compare the gateway with uWebSockets, Centrifugo, NATS and Socket.IO.
@@ -18,7 +20,8 @@ use crate::report;
 /// server, and takes about six minutes. The tables go to standard error as Markdown, and the raw results to
 /// standard output. peers.json in --directory has them too, with those of --other-gateway.
 /// If a server fails, the run goes on, and exits with an error at the end. If you stop it, the same command with
-/// the same builds continues after the last whole round.
+/// the same builds continues after the last whole round. The other servers that sync to disk run only if --servers
+/// lists them, because `durable` compares those.
 #[derive(clap::Args)]
 #[command(
     mut_arg("rounds", |rounds| rounds.default_value("11")),
@@ -50,12 +53,16 @@ pub fn run(args: &PeersArgs) -> Result<()> {
     } else {
         let scenarios = rounds::chosen(&args.scenarios);
         let other_gateway = args.other_gateway.as_deref();
-        progress = rounds::run("peers", &args.run, &scenarios, other_gateway)?;
+        let mut servers = Server::value_variants().to_vec();
+        servers.retain(|server| server.is_oncewire() || !Server::DURABLE.contains(server));
+        progress = rounds::run("peers", &args.run, &servers, &scenarios, other_gateway)?;
     }
     let results = &mut progress.results;
     let builds = page::builds(results);
     results.remove_other_build();
-    write!(io::stderr(), "{}\n{builds}", page::PLAIN.tables(results))?;
+    let overview = page::PLAIN.overview(results);
+    let tables = page::PLAIN.tables(results);
+    write!(io::stderr(), "{overview}{tables}\n{builds}")?;
     report::print_json(&json!({
         "benchmark": "peers",
         "seconds": progress.elapsed.as_secs(),

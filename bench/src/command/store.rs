@@ -12,7 +12,7 @@ use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use oncewire::config::Durability;
 use oncewire::store::{EmbeddedStore, Store};
-use oncewire_protocol::log::{Body, BootId, MessageRecord, Proposer, Published, Record, Time};
+use oncewire_core::log::{Body, BootId, MessageRecord, Proposer, Published, Record, Time};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, HubName, Metadata, Payload, PayloadKind, UserId,
 };
@@ -258,6 +258,7 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
             },
             metadata: Metadata::default(),
             client: None,
+            is_latest: false,
         })),
         producer: None,
         token: None,

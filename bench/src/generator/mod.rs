@@ -21,12 +21,23 @@ use anyhow::Result;
 use serde::Serialize;
 
 use crate::endpoint::Endpoint;
-use crate::procfs::CpuTime;
+use crate::procfs::{CpuTime, resident_bytes};
 
 /// The server under test.
 pub struct Subject {
     pub endpoint: Endpoint,
-    pub pid: u32,
+    /// All of its processes, such as a server and its database.
+    pub pids: Vec<u32>,
+}
+
+impl Subject {
+    /// Returns the resident memory of all processes together, in bytes.
+    ///
+    /// # Errors
+    /// A process is gone.
+    pub fn resident_bytes(&self) -> Result<u64> {
+        self.pids.iter().map(|&pid| resident_bytes(pid)).sum()
+    }
 }
 
 /// The durations of the warm-up and of the measurement.
@@ -116,7 +127,7 @@ impl<'a> Meter<'a> {
     fn read(&self, operations: u64) -> Result<Reading> {
         Ok(Reading {
             operations,
-            cpu: CpuTime::of_process(self.subject.pid)?,
+            cpu: CpuTime::of_processes(&self.subject.pids)?,
             at: Instant::now(),
         })
     }

@@ -24,7 +24,7 @@ fn baseline() -> Subject {
         .unwrap();
     Subject {
         endpoint,
-        pid: std::process::id(),
+        pids: vec![std::process::id()],
     }
 }
 

@@ -10,9 +10,11 @@ use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use super::results::{Outcome, Results};
+use super::launch::Installed;
+use super::outcome::Outcome;
+use super::results::Results;
 use super::scenario::{CLIENTS_MAX, LIGHT_RATE, Plan, Scenario};
-use super::server::{Installed, Server};
+use super::server::Server;
 use crate::compare::{GatewayArgs, RoundsArgs};
 use crate::process::{self, ScratchDirectory};
 use crate::procfs::CoreTime;
@@ -33,7 +35,7 @@ pub struct RunArgs {
     pub gateway: GatewayArgs,
     #[command(flatten)]
     schedule: RoundsArgs,
-    /// The servers to run, separated by commas [default: all].
+    /// The servers to run, separated by commas [default: those of this comparison].
     #[arg(long, value_delimiter = ',')]
     servers: Vec<Server>,
     /// Limit the subscribers of every scenario, for a quick trial.
@@ -144,7 +146,8 @@ impl Progress {
     }
 }
 
-/// Runs the rounds that are missing, and saves the raw results in `NAME.json` in the directory.
+/// Runs the rounds that are missing, and saves the raw results in `NAME.json` in the directory. `default_servers` run
+/// unless the flags list others.
 ///
 /// # Errors
 /// Fails if a file can't be written, the gateway can't be run, or the machine does not become quiet. The failures of servers
@@ -152,6 +155,7 @@ impl Progress {
 pub fn run(
     name: &str,
     args: &RunArgs,
+    default_servers: &[Server],
     scenarios: &[Scenario],
     other_gateway: Option<&Path>,
 ) -> Result<Progress> {
@@ -163,6 +167,9 @@ pub fn run(
 
     let mut servers = Vec::new();
     for server in chosen(&args.servers) {
+        if args.servers.is_empty() && !default_servers.contains(&server) {
+            continue;
+        }
         if !scenarios.iter().any(|scenario| scenario.suits(server)) {
             continue;
         }

@@ -6,12 +6,12 @@ use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::fleet::{Fleet, STALL_TIMEOUT, Shape};
-use super::results::{Figure, Outcome};
-use super::server::{Installed, Server, Transport};
+use super::launch::{Installed, Transport};
+use super::outcome::{Figure, Outcome};
+use super::server::Server;
 use crate::generator::{Meter, Subject, Window};
 use crate::message::Stamp;
 use crate::process;
-use crate::procfs::resident_bytes;
 use crate::stats::Latency;
 
 /// The most subscribers that a scenario connects. Publishers come on top.
@@ -105,6 +105,15 @@ impl Scenario {
         Self::LargeJson,
         Self::JsonMemory,
         Self::IdleMemory,
+    ];
+
+    /// The scenarios of the comparison at equal durability.
+    pub const DURABLE: [Self; 5] = [
+        Self::Paced200,
+        Self::Paced2000,
+        Self::Burst1,
+        Self::Pairs,
+        Self::TlsMemory,
     ];
 
     /// Returns false if the server lacks the feature that the scenario measures, or takes no part in it.
@@ -351,14 +360,14 @@ impl Schedule {
 }
 
 fn memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
-    let before = resident_bytes(subject.pid)?;
+    let before = subject.resident_bytes()?;
     subscribe(fleet)?;
     let kib = growth_kib(fleet, subject, before)?;
     Ok(vec![(Figure::ConnectionKib, kib)])
 }
 
 fn idle_memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
-    let before = resident_bytes(subject.pid)?;
+    let before = subject.resident_bytes()?;
     fleet.connect(0..fleet.subscribers())?;
     fleet.settle()?;
     Ok(vec![(Figure::IdleKib, growth_kib(fleet, subject, before)?)])
@@ -366,7 +375,7 @@ fn idle_memory(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)
 
 /// Some servers give a socket its deflater only when they first send to it.
 fn memory_before_and_after(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(Figure, f64)>> {
-    let before = resident_bytes(subject.pid)?;
+    let before = subject.resident_bytes()?;
     let mut figures = idle_memory(fleet, subject)?;
     fleet.publish(1)?;
     fleet.settle()?;
@@ -377,7 +386,7 @@ fn memory_before_and_after(fleet: &mut Fleet, subject: &Subject) -> Result<Vec<(
 /// Waits, and returns the growth of the server's resident memory for each subscriber.
 fn growth_kib(fleet: &mut Fleet, subject: &Subject, bytes_before: u64) -> Result<f64> {
     fleet.run_until(Instant::now() + MEMORY_WAIT)?;
-    let growth = resident_bytes(subject.pid)?.saturating_sub(bytes_before);
+    let growth = subject.resident_bytes()?.saturating_sub(bytes_before);
     Ok(growth as f64 / 1024.0 / fleet.subscribers() as f64)
 }
 

@@ -1,32 +1,15 @@
-//! The servers that are compared: their guarantees, and how each is configured and started.
+//! The servers that are compared: their names, their guarantees and their clients.
 
-use std::fs::{self, File};
-use std::net::{SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant};
-
-use anyhow::{Result, bail, ensure};
-use oncewire_harness::nats::{Client, Port, Process};
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::adapter::centrifugo::Centrifugo;
-use super::adapter::nats::{Nats, STREAM};
+use super::adapter::nats::Nats;
 use super::adapter::oncewire::Oncewire;
 use super::adapter::socket_io::SocketIo;
-use super::adapter::uwebsockets::{ACK, UWebSockets};
+use super::adapter::uwebsockets::UWebSockets;
 use super::adapter::{Adapter, Role};
-use super::install::{self, output_of};
-use crate::compare::GatewayArgs;
 use crate::endpoint::Endpoint;
-use crate::generator::Subject;
-use crate::process::{ACCESS_KEY, ScratchDirectory, spawn_on};
-use crate::tls::{Connector, Identity};
-
-const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of messages that Centrifugo and JetStream keep for each group.
-const HISTORY_MESSAGES: u32 = 300;
 
 /// A server under comparison: a program in one configuration.
 #[derive(
@@ -48,38 +31,20 @@ pub enum Server {
     NatsCore,
     Jetstream,
     SocketIo,
-}
-
-/// What a server does to the frames that it sends.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
-    Plain,
-    Tls,
-    /// `permessage-deflate`.
-    Compressed,
-}
-
-/// A server whose program is installed.
-pub struct Installed {
-    pub server: Server,
-    pub version: String,
-    program: PathBuf,
-    /// The gateway's extra arguments.
-    arguments: Vec<String>,
-    directory: PathBuf,
-}
-
-/// A server that accepts connections. Dropping it kills the process and removes its files.
-pub struct Running {
-    pub subject: Subject,
-    /// Set if the server speaks TLS.
-    pub tls: Option<Connector>,
-    _process: Process,
-    _ports: [Port; 2],
-    _scratch: ScratchDirectory,
+    /// Centrifugo with its Redis engine, on a Redis that syncs each write before it answers.
+    CentrifugoRedis,
+    /// JetStream with a stream in files, which it syncs before it acknowledges a publish.
+    JetstreamFiles,
 }
 
 impl Server {
+    /// The servers that sync each message to disk before they acknowledge it.
+    pub const DURABLE: [Self; 3] = [
+        Self::OncewireDisk,
+        Self::CentrifugoRedis,
+        Self::JetstreamFiles,
+    ];
+
     /// Returns the name in tables and plots.
     pub fn name(self) -> &'static str {
         match self {
@@ -94,6 +59,8 @@ impl Server {
             Self::NatsCore => "NATS core",
             Self::Jetstream => "NATS JetStream",
             Self::SocketIo => "Socket.IO",
+            Self::CentrifugoRedis => "Centrifugo, synced Redis",
+            Self::JetstreamFiles => "JetStream, synced files",
         }
     }
 
@@ -111,6 +78,10 @@ impl Server {
                 "resumes from a history in memory; a browser's retry can duplicate"
             }
             Self::Jetstream => "at least once, resumes from a stream in memory",
+            Self::CentrifugoRedis => {
+                "resumes from a history that survives a power failure; a browser's retry can duplicate"
+            }
+            Self::JetstreamFiles => "at least once, survives a power failure",
         }
     }
 
@@ -125,6 +96,11 @@ impl Server {
     /// Returns true for a second build of the gateway, with which the first is compared.
     pub fn is_other_build(self) -> bool {
         matches!(self, Self::OtherMemory | Self::OtherDisk)
+    }
+
+    /// Returns true for JetStream, with either storage.
+    pub fn is_jetstream(self) -> bool {
+        matches!(self, Self::Jetstream | Self::JetstreamFiles)
     }
 
     /// Returns true for the cheapest configuration of each program, and for the gateway without compression.
@@ -167,241 +143,11 @@ impl Server {
                 role,
                 has_envelope: true,
             }),
-            Self::Centrifugo => Box::new(Centrifugo::new(endpoint, role)?),
-            Self::NatsCore | Self::Jetstream => {
-                Box::new(Nats::new(role, self == Self::Jetstream, id))
+            Self::Centrifugo | Self::CentrifugoRedis => Box::new(Centrifugo::new(endpoint, role)?),
+            Self::NatsCore | Self::Jetstream | Self::JetstreamFiles => {
+                Box::new(Nats::new(role, self.is_jetstream(), id))
             }
             Self::SocketIo => Box::new(SocketIo::new(role)),
         })
     }
-
-    /// Installs the program in `directory`, which is an absolute path, unless it is there already.
-    ///
-    /// # Errors
-    /// Fails if the program can't be installed or run.
-    pub fn install(self, directory: &Path, gateway: &GatewayArgs) -> Result<Installed> {
-        let version_of = |program: &Path| -> Result<String> {
-            let text = output_of(Command::new(program).arg("--version"))?;
-            Ok(text.lines().next().unwrap_or_default().to_owned())
-        };
-        let (version, program) = match self {
-            Self::OncewireMemory
-            | Self::OncewireDisk
-            | Self::OncewirePlain
-            | Self::OtherMemory
-            | Self::OtherDisk => (version_of(&gateway.gateway)?, gateway.gateway.clone()),
-            Self::UwebsocketsBare | Self::UwebsocketsSameBytes => {
-                let bun = install::npm_packages(directory)?;
-                (format!("Bun {}", version_of(&bun)?), bun)
-            }
-            Self::Centrifugo => (
-                install::centrifugo_version().to_owned(),
-                install::centrifugo(directory)?,
-            ),
-            Self::NatsCore | Self::Jetstream => {
-                let nats = install::nats(directory)?;
-                (version_of(&nats)?.replace(": v", " "), nats)
-            }
-            Self::SocketIo => {
-                install::npm_packages(directory)?;
-                let script = "`${require('socket.io/package.json').version} on Node.js ${process.versions.node}`";
-                (
-                    output_of(
-                        Command::new("node")
-                            .args(["-p", script])
-                            .current_dir(directory),
-                    )?,
-                    "node".into(),
-                )
-            }
-        };
-        let arguments = gateway.gateway_arguments.clone();
-        Ok(Installed {
-            server: self,
-            version,
-            program,
-            arguments,
-            directory: directory.to_owned(),
-        })
-    }
-}
-
-impl Installed {
-    /// Starts a fresh process on `core` if one is given, and waits until it listens. Its output goes to `server.log`.
-    ///
-    /// # Errors
-    /// Fails if the process exits, or does not listen within 20 seconds.
-    pub fn start(&self, core: Option<usize>, transport: Transport) -> Result<Running> {
-        let scratch = ScratchDirectory::create(&self.directory, "peers")?;
-        let identity = (transport == Transport::Tls)
-            .then(|| Identity::create(scratch.path()))
-            .transpose()?;
-        let ports = [Port::free()?, Port::free()?];
-        let address = ports[0].address;
-        let nats_address = ports[1].address;
-        let compresses = transport == Transport::Compressed && self.server != Server::OncewirePlain;
-        let tls = identity.as_ref();
-        let mut command = self.command(address, nats_address, scratch.path(), tls, compresses)?;
-        let log_file = self.directory.join("server.log");
-        let log = File::create(&log_file)?;
-        command.stdout(log.try_clone()?).stderr(log);
-        let mut process = spawn_on(core, || Process::start(&mut command))?;
-
-        let started_at = Instant::now();
-        let listens = |address| TcpStream::connect(address).is_ok();
-        while !listens(address) || (self.server == Server::Jetstream && !listens(nats_address)) {
-            if process.child().try_wait()?.is_some() || started_at.elapsed() > START_TIMEOUT {
-                bail!(
-                    "the server did not start: {}",
-                    fs::read_to_string(log_file)?
-                );
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        if self.server == Server::Jetstream {
-            create_stream(nats_address)?;
-        }
-        let endpoint = format!("Endpoint=http://{address};AccessKey={ACCESS_KEY};").parse()?;
-        Ok(Running {
-            subject: Subject {
-                endpoint,
-                pid: process.child().id(),
-            },
-            tls: identity.map(|identity| identity.connector),
-            _process: process,
-            _ports: ports,
-            _scratch: scratch,
-        })
-    }
-
-    fn command(
-        &self,
-        address: SocketAddr,
-        nats_address: SocketAddr,
-        scratch: &Path,
-        tls: Option<&Identity>,
-        compresses: bool,
-    ) -> Result<Command> {
-        let mut command = Command::new(&self.program);
-        let port = address.port().to_string();
-        let config_file = scratch.join("config.json");
-        let tls_files = tls.iter().flat_map(|tls| [&tls.certificate, &tls.key]);
-        match self.server {
-            Server::OncewireMemory
-            | Server::OncewireDisk
-            | Server::OncewirePlain
-            | Server::OtherMemory
-            | Server::OtherDisk => {
-                let store = match self.server {
-                    Server::OncewireDisk | Server::OtherDisk => "disk",
-                    _ => "memory",
-                };
-                command.args([
-                    "serve",
-                    "--log=error",
-                    "--access-key",
-                    ACCESS_KEY,
-                    "--store",
-                    store,
-                ]);
-                command
-                    .arg("--data-dir")
-                    .arg(scratch.join("data"))
-                    .args(&self.arguments);
-                if compresses {
-                    let file = scratch.join("oncewire.toml");
-                    fs::write(&file, "compression = true")?;
-                    command.arg("--config").arg(file);
-                }
-                match tls {
-                    Some(tls) => {
-                        command
-                            .arg("--tls-cert")
-                            .arg(&tls.certificate)
-                            .arg("--tls-key")
-                            .arg(&tls.key);
-                        command.arg(format!("--tls-listen={address}"))
-                    }
-                    None => command.arg(format!("--listen={address}")),
-                };
-            }
-            Server::UwebsocketsBare | Server::UwebsocketsSameBytes => {
-                let ack = if self.server == Server::UwebsocketsBare {
-                    ""
-                } else {
-                    ACK
-                };
-                command
-                    .arg(self.directory.join("uwebsockets.js"))
-                    .args([&port, ack])
-                    .args(tls_files);
-            }
-            Server::SocketIo => {
-                command
-                    .arg(self.directory.join("socket-io.js"))
-                    .arg(port)
-                    .args(tls_files);
-            }
-            Server::Centrifugo => {
-                let mut config = centrifugo_config(address, tls);
-                if compresses {
-                    config["websocket"]["compression"] = json!(true);
-                    config["websocket"]["compression_min_size"] = json!(1024);
-                    // A write waits for the deflating of all others, which can exceed the default of 1 s.
-                    config["websocket"]["write_timeout"] = json!("10s");
-                }
-                fs::write(&config_file, config.to_string())?;
-                command.arg("--config").arg(config_file);
-            }
-            Server::NatsCore | Server::Jetstream => {
-                let mut config = json!({ "listen": nats_address, "websocket": match tls {
-                    Some(tls) => json!({ "listen": address, "tls": { "cert_file": tls.certificate, "key_file": tls.key } }),
-                    None => json!({ "listen": address, "no_tls": true }),
-                }});
-                config["websocket"]["compression"] = json!(compresses);
-                if self.server == Server::Jetstream {
-                    config["jetstream"] = json!({ "store_dir": scratch });
-                }
-                fs::write(&config_file, serde_json::to_string_pretty(&config)?)?;
-                command.arg("--config").arg(config_file);
-            }
-        }
-        // These two are for the scripts in `bench/peers`.
-        command.env("COMPRESSION", compresses.to_string());
-        command.env("NODE_ENV", "production");
-        Ok(command)
-    }
-}
-
-fn centrifugo_config(address: SocketAddr, tls: Option<&Identity>) -> serde_json::Value {
-    let tls =
-        tls.map(|tls| json!({ "enabled": true, "cert_pem": tls.certificate, "key_pem": tls.key }));
-    json!({
-        "http_server": { "address": address.ip(), "port": address.port(), "tls": tls.unwrap_or(json!({})) },
-        "log": { "level": "error" },
-        "usage_stats": { "disabled": true },
-        "websocket": { "use_write_buffer_pool": true },
-        "client": { "token": { "hmac_secret_key": ACCESS_KEY } },
-        "channel": { "without_namespace": {
-            "allow_subscribe_for_client": true, "allow_publish_for_client": true,
-            "history_size": HISTORY_MESSAGES, "history_ttl": "300s", "force_recovery": true,
-        }},
-    })
-}
-
-fn create_stream(address: SocketAddr) -> Result<()> {
-    let config = json!({
-        "name": STREAM, "subjects": ["g.*"], "storage": "memory", "max_msgs_per_subject": HISTORY_MESSAGES,
-        "max_consumers": 100_000,
-    });
-    let mut client = Client::connect(address, START_TIMEOUT)?;
-    let reply = client.request(
-        &format!("$JS.API.STREAM.CREATE.{STREAM}"),
-        config.to_string().as_bytes(),
-    )?;
-    ensure!(
-        reply.get("error").is_none(),
-        "cannot create the stream: {reply}"
-    );
-    Ok(())
 }

@@ -9,7 +9,7 @@ use clap::ValueEnum as _;
 use serde::de::DeserializeOwned;
 
 use super::parts::{DIRECTORY, Part, PartRun};
-use super::{sizing, tables};
+use super::{interfaces, sizing, tables};
 use crate::command::compression;
 use crate::command::growth::Axis;
 use crate::markdown::{Table, replace_block};
@@ -34,10 +34,12 @@ pub fn render(repository: &Path) -> Result<Vec<(String, String)>> {
     };
     let runs = Runs::load(repository)?;
     let peers: Results = runs.values(Part::Peers)?;
+    let durable: Results = runs.values(Part::Durable)?;
     let compression: compression::Values = runs.values(Part::Compression)?;
 
     let mut page = read(TEMPLATE)?;
     let mut texts = page_texts(&runs, &peers)?;
+    texts.extend(durable_texts(&durable));
     texts.extend(compression_texts(&compression));
     for (name, text) in texts {
         let place = format!("{{{{{name}}}}}");
@@ -47,10 +49,10 @@ pub fn render(repository: &Path) -> Result<Vec<(String, String)>> {
 
     let summary = format!(
         "{}\n{}\n{}\n{}",
-        comparison::readme_table(&peers),
+        comparison::readme_table(&peers, &durable),
         comparison::sync_time(&peers),
         comparison::rounds(&peers),
-        runs.origin(&[Part::Peers])
+        runs.origin(&[Part::Peers, Part::Durable])
     );
     let readme = replace_block(&read(README)?, "peers", &summary).context(README)?;
 
@@ -65,8 +67,12 @@ pub fn render(repository: &Path) -> Result<Vec<(String, String)>> {
         (SIZING.to_owned(), guide),
     ];
     let mut plots = comparison::PLAIN.plots(&peers);
+    plots.extend(comparison::DURABLE.plots(&durable));
     plots.extend(comparison::COMPRESSED.plots(&compression.servers));
-    plots.push(("readme.svg".to_owned(), comparison::readme_plot(&peers)));
+    plots.push((
+        "readme.svg".to_owned(),
+        comparison::readme_plot(&peers, &durable),
+    ));
     for (file, svg) in plots {
         documents.push((format!("{DIRECTORY}/{file}"), svg));
     }
@@ -75,15 +81,20 @@ pub fn render(repository: &Path) -> Result<Vec<(String, String)>> {
 
 fn page_texts(runs: &Runs, peers: &Results) -> Result<Vec<(&'static str, String)>> {
     let growth = runs.values(Part::Growth)?;
+    let recovery = runs.values(Part::Recovery)?;
+    let interface_rows: Vec<_> = runs.values(Part::Interfaces)?;
     Ok(vec![
         ("origin", runs.origin(Part::value_variants())),
         ("rounds", comparison::rounds(peers)),
         ("sync", comparison::sync_time(peers)),
         ("servers", comparison::servers(peers)),
-        ("overview", comparison::overview(peers)),
+        ("overview", comparison::PLAIN.overview(peers)),
         ("comparison", comparison::PLAIN.tables(peers)),
         ("capacity", tables::capacity(&runs.values(Part::Capacity)?)),
         ("memory", tables::memory(&runs.values(Part::Memory)?)),
+        ("waiting-delivery", tables::waiting_delivery(&recovery)),
+        ("hub-task", tables::hub_task(&runs.values(Part::HubTask)?)),
+        ("handshakes", tables::handshakes(&recovery)),
         ("sessions", tables::fold(&runs.values(Part::Fold)?)),
         ("members", tables::growth(&growth, Axis::Members)),
         ("groups", tables::growth(&growth, Axis::Groups)),
@@ -98,33 +109,54 @@ fn page_texts(runs: &Runs, peers: &Results) -> Result<Vec<(&'static str, String)
             tables::subscriptions(&runs.values(Part::Subscriptions)?),
         ),
         ("ordered", tables::ordered(&runs.values(Part::Ordered)?)),
+        ("interfaces", interfaces::table(&interface_rows)),
         ("commands", runs.commands()),
     ])
 }
 
-fn compression_texts(values: &compression::Values) -> [(&'static str, String); 5] {
+fn durable_texts(results: &Results) -> [(&'static str, String); 4] {
+    [
+        ("durable-rounds", comparison::rounds(results)),
+        ("durable-servers", comparison::servers(results)),
+        ("durable-overview", comparison::DURABLE.overview(results)),
+        ("durable", comparison::DURABLE.tables(results)),
+    ]
+}
+
+fn compression_texts(values: &compression::Values) -> [(&'static str, String); 6] {
     let servers = &values.servers;
     [
         ("compression-rounds", comparison::rounds(servers)),
         ("compression-faults", comparison::faults(servers)),
+        (
+            "compression-overview",
+            comparison::COMPRESSED.overview(servers),
+        ),
         ("compression", comparison::COMPRESSED.tables(servers)),
         ("compression-idle", comparison::idle_cost(servers)),
         ("formats", compression::formats_table(&values.formats)),
     ]
 }
 
-fn sizing_blocks(runs: &Runs) -> Result<[(&'static str, String); 3]> {
+fn sizing_blocks(runs: &Runs) -> Result<[(&'static str, String); 5]> {
     let capacity: Figures = runs.values(Part::Capacity)?;
     let fold = runs.values(Part::Fold)?;
-    let memory = sizing::memory(
-        &runs.values(Part::Memory)?,
-        &fold,
-        &runs.values(Part::Growth)?,
-    );
-    let origin = runs.origin(&[Part::Memory, Part::Capacity, Part::Fold, Part::Growth]);
+    let memory = sizing::hub_memory(&runs.values(Part::Growth)?);
+    let origin = runs.origin(&[
+        Part::Capacity,
+        Part::Fold,
+        Part::Growth,
+        Part::Recovery,
+        Part::HubTask,
+    ]);
     Ok([
         ("cpu", format!("{origin}\n\n{}", sizing::cpu(&capacity))),
+        ("hub-task", sizing::hub_task(&runs.values(Part::HubTask)?)),
         ("memory", memory),
+        (
+            "handshakes",
+            sizing::handshakes(&runs.values(Part::Recovery)?),
+        ),
         ("ceiling", sizing::ceiling(&capacity, &fold)),
     ])
 }
@@ -178,17 +210,11 @@ impl Runs {
 
     /// Returns a table of the parts, with links to their raw results.
     fn commands(&self) -> String {
-        let mut table = Table::new([
-            "Part",
-            "Arguments of `oncewire-bench`",
-            "Commit",
-            "Load at the start",
-            "Seconds",
-        ]);
+        let mut table = Table::new(["Part", "Command", "Commit", "Load at the start", "Seconds"]);
         for (part, run) in &self.0 {
             let name = part.name();
             let cells = [
-                format!("`{}`", run.command),
+                format!("`{} {}`", part.program(), run.command),
                 format!("`{}`", run.commit),
                 run.machine.load_average.clone(),
                 run.seconds.to_string(),

@@ -1,9 +1,11 @@
 //! The `page` command: measures every published figure, and writes the documentation that shows them.
 //!
-//! Each of the [`parts`] is another subcommand, run as a child process. The [`documents`] are made from the saved
-//! results alone: [`tables`] fills the template `bench/page.md`, and [`sizing`] derives the guide's estimates.
+//! Each of the [`parts`] is another subcommand or a script, run as a child process. The [`documents`] are made from the saved
+//! results alone: [`tables`] and [`interfaces`] fill the template `bench/page.md`, and [`sizing`] derives the guide's
+//! estimates.
 
 mod documents;
+mod interfaces;
 mod parts;
 mod sizing;
 mod tables;
@@ -29,8 +31,8 @@ use parts::{Part, PartRun};
 /// Measure all published figures, and write docs/benchmarks.md and the marked blocks of README.md and sizing.md.
 ///
 /// Run it in the repository's root, on a quiet machine with two cores. It first installs the other servers, which
-/// needs npm, Go and Python. Each part saves its raw results in docs/benchmarks when it ends. A part that fails
-/// lets the others run, and then fails the command. The page's text is in bench/page.md.
+/// needs npm, Go, Python and micromamba. Each part saves its raw results in docs/benchmarks when it ends. A part that
+/// fails lets the others run, and then fails the command. The page's text is in bench/page.md.
 #[derive(clap::Args)]
 pub struct PageArgs {
     /// The parts to measure. The others keep their saved results [default: all]
@@ -101,7 +103,7 @@ struct Output {
 }
 
 impl<'a> Runner<'a> {
-    /// Installs the servers that the chosen parts need, and checks that they and the gateways can be run.
+    /// Installs the servers that the chosen parts need, and checks that they, the tools and the gateways can be run.
     fn prepare(args: &'a PageArgs, repository: &'a Path) -> Result<Self> {
         let mut parts = Part::value_variants().to_vec();
         parts.retain(|part| args.parts.is_empty() || args.parts.contains(part));
@@ -109,6 +111,13 @@ impl<'a> Runner<'a> {
         let directory = args.directory.canonicalize()?;
         for binary in [&args.gateway].into_iter().chain(&args.other_gateway) {
             output_of(Command::new(binary).arg("--version"))?;
+        }
+        if parts.contains(&Part::HubTask) {
+            output_of(Command::new("perf").arg("--version"))?;
+        }
+        if parts.contains(&Part::Interfaces) {
+            // This fails, and says what to do, if the client libraries are not installed.
+            output_of(Command::new(repository.join(Part::Interfaces.program())).arg("--help"))?;
         }
         if parts.iter().any(|part| part.has_peers()) {
             let gateway = GatewayArgs {
@@ -165,9 +174,10 @@ impl<'a> Runner<'a> {
             part.command()
         };
         let elapsed = self.started_at.elapsed().as_secs();
+        let program = part.program();
         writeln!(
             io::stderr(),
-            "\n== after {elapsed} s: oncewire-bench {arguments}"
+            "\n== after {elapsed} s: {program} {arguments}"
         )?;
         let machine = Machine::describe()?;
         let started_at = Instant::now();
@@ -188,10 +198,19 @@ impl<'a> Runner<'a> {
     }
 
     fn command(&self, part: Part, arguments: &str) -> Result<Command> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let this_program = std::env::current_exe()?;
+        let mut command = match part.script() {
+            Some(script) => Command::new(self.repository.join(script)),
+            None => Command::new(&this_program),
+        };
         command.args(arguments.split_whitespace());
-        if part != Part::Fold {
-            command.arg("--gateway").arg(&self.args.gateway);
+        match part {
+            Part::Fold => &mut command,
+            Part::Recovery => command.arg(&self.args.gateway),
+            _ => command.arg("--gateway").arg(&self.args.gateway),
+        };
+        if part == Part::HubTask {
+            command.arg("--bench").arg(this_program);
         }
         if part.has_peers() {
             command.arg("--directory").arg(&self.directory);

@@ -13,7 +13,7 @@ use crate::procfs::Machine;
 /// The directory of the raw results and the plots, relative to the repository.
 pub const DIRECTORY: &str = "docs/benchmarks";
 
-/// One run of a subcommand. The parts are measured in this order.
+/// One run of a subcommand or a script. The parts are measured in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Part {
     Memory,
@@ -23,14 +23,18 @@ pub enum Part {
     ExactlyOnce,
     Subscriptions,
     Ordered,
+    Recovery,
+    HubTask,
+    Interfaces,
     Peers,
+    Durable,
     Compression,
 }
 
 /// The saved results of a part.
 #[derive(Serialize, Deserialize)]
 pub struct PartRun {
-    /// The arguments of `oncewire-bench`, without those that name files.
+    /// The program's arguments, without those that name files.
     pub command: String,
     pub commit: String,
     pub machine: Machine,
@@ -51,12 +55,31 @@ impl Part {
             Self::ExactlyOnce => "exactly-once",
             Self::Subscriptions => "subscriptions",
             Self::Ordered => "ordered",
+            Self::Recovery => "recovery",
+            Self::HubTask => "hub-task",
+            Self::Interfaces => "interfaces",
             Self::Peers => "peers",
+            Self::Durable => "durable",
             Self::Compression => "compression",
         }
     }
 
-    /// Returns the arguments of `oncewire-bench`. `bench/page.md` describes these loads.
+    /// Returns the path of the script that measures the part, or `None` if `oncewire-bench` does.
+    pub fn script(self) -> Option<&'static str> {
+        match self {
+            Self::Recovery => Some("bench/measure-recovery"),
+            Self::HubTask => Some("bench/measure-hub-task"),
+            Self::Interfaces => Some("bench/interfaces/run"),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the program that measures the part.
+    pub fn program(self) -> &'static str {
+        self.script().unwrap_or("oncewire-bench")
+    }
+
+    /// Returns the program's arguments. `bench/page.md` describes these loads.
     pub fn command(self) -> &'static str {
         match self {
             Self::Memory => "memory --busy 150 --rest 300",
@@ -66,7 +89,11 @@ impl Part {
             Self::ExactlyOnce => "exactly-once --rounds 5 --warmup 0.3 --measured 0.7",
             Self::Subscriptions => "subscriptions --rounds 3",
             Self::Ordered => "ordered --rounds 3 --measured 0.5",
-            Self::Peers => "peers --rounds 11 --warmup 1 --measured 2 --stolen-max 3",
+            Self::Recovery => "--json --case connections --case deliveries --rounds 3",
+            Self::HubTask => "--json --rounds 3",
+            Self::Interfaces => "--json --main --rounds 5",
+            Self::Peers => "peers --rounds 7 --warmup 1 --measured 2 --stolen-max 3",
+            Self::Durable => "durable --rounds 7 --warmup 1 --measured 2 --stolen-max 3",
             Self::Compression => "compression --rounds 7 --warmup 0.5 --measured 2",
         }
     }
@@ -84,16 +111,20 @@ impl Part {
             Self::ExactlyOnce => "exactly-once --rounds 2 --warmup 0.1 --measured 0.1",
             Self::Subscriptions => "subscriptions --rounds 1 --measured 0.1 --messages 100",
             Self::Ordered => "ordered --rounds 1 --measured 0.1 --messages 100",
+            Self::Recovery => "--json --case connections --case deliveries --rounds 1",
+            Self::HubTask => "--json --rounds 1",
+            Self::Interfaces => "--json --main --rounds 1 --scale 0.002",
             Self::Peers => "peers --rounds 1 --warmup 0.05 --measured 0.1 --subscribers-max 10",
+            Self::Durable => "durable --rounds 1 --warmup 0.05 --measured 0.1 --subscribers-max 10",
             Self::Compression => {
                 "compression --rounds 1 --warmup 0.05 --measured 0.1 --subscribers-max 10"
             }
         }
     }
 
-    /// Returns true if the part runs the other servers.
+    /// Returns true if `oncewire-bench` runs the other servers in this part.
     pub fn has_peers(self) -> bool {
-        matches!(self, Self::Peers | Self::Compression)
+        matches!(self, Self::Peers | Self::Durable | Self::Compression)
     }
 
     /// Returns the time after which the part only waits, so that the next can run beside it.

@@ -1,10 +1,12 @@
 //! The tables of `docs/operations/sizing.md`: estimates that are derived from the medians.
 
-use super::tables::{FOLD_ACK_FLOORS, FOLD_BYTES, FOLD_HALL, FOLD_PUBLISH, SESSION_STATES};
+use super::tables::{
+    FOLD_ACK_FLOORS, FOLD_HALL, FOLD_PUBLISH, HANDSHAKES, HUB_TASK, IN_HUB_TASK, RESUMES,
+    WHOLE_PUBLISH, resume_row,
+};
 use crate::command::capacity::{ALONE, LARGE_GROUP, LEADER, ONE_TO_ONE};
 use crate::command::growth::{self, Axis};
-use crate::command::memory;
-use crate::markdown::{NOT_MEASURED, Table, estimate, integer, number};
+use crate::markdown::{NOT_MEASURED, Table, estimate, integer, number, two_digits};
 use crate::report::Figures;
 
 /// The label of each load, its name in `capacity`, and the table of `fold` that is most like it.
@@ -12,6 +14,9 @@ const LOADS: [(&str, &str, &str); 2] = [
     ("One to one", ONE_TO_ONE, FOLD_PUBLISH),
     ("To large groups", LARGE_GROUP, FOLD_HALL),
 ];
+
+/// Azure's SDKs stop trying to resume a session after this time.
+const RECOVERY_MS: f64 = 30_000.0;
 
 /// The deliveries that a gateway on disk makes in a second of CPU time.
 pub fn cpu(capacity: &Figures) -> String {
@@ -23,20 +28,37 @@ pub fn cpu(capacity: &Figures) -> String {
     table.finish()
 }
 
-/// The memory of a session in each state, and of a hub.
-pub fn memory(sessions: &Figures, fold: &Figures, growth: &Figures) -> String {
-    let mut table = Table::new(["Memory of", "KiB"]);
-    for (label, row) in SESSION_STATES {
-        let kib = median(sessions, memory::TABLE, row);
-        table.add(label, [or_missing(kib, number)]);
-    }
-    let remote = first_and_last(fold, FOLD_BYTES).map(|[_, many]| many.value / 1024.0);
+/// What the task of one hub allows on a single gateway.
+pub fn hub_task(figures: &Figures) -> String {
+    let task_us = median(figures, HUB_TASK, IN_HUB_TASK);
+    let whole_us = median(figures, HUB_TASK, WHOLE_PUBLISH);
+    let cores = whole_us.zip(task_us).map(|(whole, task)| whole / task);
+    let rate = task_us.map(|task| 1e6 / task);
+    let mut table = Table::new(["One hub on disk", "Derived limit"]);
+    table.add("Publishes a second", [or_missing(rate, estimate)]);
     table.add(
-        "An idle session of another gateway",
-        [or_missing(remote, number)],
+        "Cores that it can keep busy",
+        [or_missing(cores, two_digits)],
     );
-    table.add("An open hub", [or_missing(hub_kib(growth), number)]);
     table.finish()
+}
+
+/// The clients that one core lets back in before they give up, for each kind of handshake.
+pub fn handshakes(recovery: &Figures) -> String {
+    let mut table = Table::new(["A resume with", "Clients for a core in 30 s"]);
+    for name in HANDSHAKES {
+        let clients = median(recovery, RESUMES, &resume_row(name)).map(|ms| RECOVERY_MS / ms);
+        table.add(name, [or_missing(clients, estimate)]);
+    }
+    table.finish()
+}
+
+/// The memory of an open hub.
+pub fn hub_memory(growth: &Figures) -> String {
+    let kib = or_missing(hub_kib(growth), number);
+    format!(
+        "Each open hub takes {kib} KiB, derived from the [memory of many hubs](../benchmarks.md#with-hubs)."
+    )
 }
 
 /// The deliveries a second at which the work that every gateway repeats fills one core.

@@ -7,7 +7,7 @@ use crate::markdown::{NOT_MEASURED, Table, integer, with_range};
 use crate::report::Figures;
 
 /// The label and the row of each state of a session.
-pub const SESSION_STATES: [(&str, &str); 3] = [
+const SESSION_STATES: [(&str, &str); 3] = [
     ("An idle session", memory::IDLE),
     (
         "One that publishes 5 messages a second with ack ids",
@@ -20,10 +20,25 @@ pub const SESSION_STATES: [(&str, &str); 3] = [
 ];
 
 /// Tables of `fold`. Their rows are numbers of sessions.
-pub const FOLD_BYTES: &str = "bytes per session";
+const FOLD_BYTES: &str = "bytes per session";
 pub const FOLD_PUBLISH: &str = "publish to one session";
 pub const FOLD_HALL: &str = "delivery in a hall";
 pub const FOLD_ACK_FLOORS: &str = "ack floors, per session and second";
+
+/// The table of `bench/measure-recovery` that has the resumes, and its names for the kinds of handshake.
+pub const RESUMES: &str = "connections";
+pub const HANDSHAKES: [&str; 5] = [
+    "no TLS",
+    "ECDSA P-256",
+    "ECDSA P-256, key exchange P-384",
+    "RSA-2048",
+    "RSA-4096",
+];
+
+/// The table and the rows of `bench/measure-hub-task`.
+pub const HUB_TASK: &str = "pairs";
+pub const WHOLE_PUBLISH: &str = "CPU for a publish, µs";
+pub const IN_HUB_TASK: &str = "in the hub's task, µs";
 
 /// The CPU time per delivery over a checkpoint interval, and the length of that interval.
 pub fn capacity(figures: &Figures) -> String {
@@ -59,6 +74,30 @@ pub fn memory(figures: &Figures) -> String {
         table.add(label, [cell(figures, memory::TABLE, row)]);
     }
     table.finish()
+}
+
+/// The memory of a message for each session that waits for it.
+pub fn waiting_delivery(recovery: &Figures) -> String {
+    cell(recovery, "deliveries", "a waiting delivery, bytes")
+}
+
+/// The CPU time of a resume with each kind of handshake.
+pub fn handshakes(recovery: &Figures) -> String {
+    let mut table = Table::new(["A resume with", "CPU time, ms"]);
+    for name in HANDSHAKES {
+        table.add(name, [cell(recovery, RESUMES, &resume_row(name))]);
+    }
+    table.finish()
+}
+
+/// Returns the row of [`RESUMES`] that has the CPU time of a kind of handshake.
+pub fn resume_row(handshake: &str) -> String {
+    format!("{handshake}: a resume, ms of CPU")
+}
+
+/// The CPU time of a publish in the hub's task.
+pub fn hub_task(figures: &Figures) -> String {
+    cell(figures, HUB_TASK, IN_HUB_TASK)
 }
 
 /// The costs of the fold, for each number of sessions.

@@ -1,6 +1,6 @@
 //! The requests that floods send. No argument is escaped.
 
-use oncewire_protocol::log::MESSAGE_ID_KEY;
+use oncewire_core::log::MESSAGE_ID_KEY;
 use serde_json::json;
 
 use super::crowd::Part;

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use oncewire_protocol::log::MESSAGE_ID_KEY;
+use oncewire_core::log::MESSAGE_ID_KEY;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
