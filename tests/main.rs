@@ -10,11 +10,15 @@
     not(target_os = "linux"),
     allow(dead_code, reason = "some helpers serve only tests that need Linux")
 )]
+#[path = "tools/rust/mod.rs"]
 mod support;
 
+#[path = "lint/architecture/mod.rs"]
 mod architecture;
+#[path = "faults/chaos.rs"]
 mod chaos;
 mod cli;
+#[path = "clients/rust/mod.rs"]
 mod client;
 mod cluster;
 mod gateway;

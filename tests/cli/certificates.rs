@@ -5,7 +5,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::support::{TlsClient, with_timeout};
+use crate::support::{TlsClient, marked_encodings, with_timeout};
 
 // `openssl ca` made these, because rcgen writes only version 3. The root issued both others, for the same key.
 const ROOT_V1: &str = include_str!("version-1/root-v1.pem");
@@ -83,7 +83,7 @@ impl Site {
         self.write("oncewire.toml", &config);
     }
 
-    fn write(&self, name: &str, text: &str) {
+    fn write(&self, name: &str, text: &(impl AsRef<[u8]> + ?Sized)) {
         let unfinished = self.directory.path().join("unfinished");
         std::fs::write(&unfinished, text).unwrap();
         std::fs::rename(unfinished, self.directory.path().join(name)).unwrap();
@@ -198,7 +198,7 @@ async fn an_early_certificate_is_used_once_it_is_valid() {
 async fn a_start_and_a_check_warn_of_a_chain_that_is_out_of_date() {
     let site = Site::new();
     site.write("cert.pem", &site.chain(VALID, VALID));
-    assert_eq!(site.check(), "the configuration is valid\n");
+    assert!(!site.check().contains("warning"));
     for (server, intermediate, reason) in OUT_OF_DATE {
         site.write("cert.pem", &site.chain(server, intermediate));
         let output = site.check();
@@ -307,55 +307,74 @@ fn nats_site(more: &str) -> Site {
     site
 }
 
-#[track_caller]
-fn expect_mark_error(command: &mut Command, setting: &str, file: &str) {
-    let message = expect_usage_error(command);
-    let expected =
-        format!("{file} has a byte order mark (BOM): save the file as UTF-8 without one");
-    assert!(message.contains(&format!("{setting}: ")), "{message}");
-    assert!(message.contains(&expected), "{message}");
-}
-
 #[test]
-fn a_tls_file_for_nats_with_a_byte_order_mark_is_refused() {
+fn an_encrypted_key_is_refused_with_that_reason() {
     let site = nats_site("nats_tls_ca = 'ca.pem'");
-    for (setting, file) in [
-        ("nats_tls_ca", "ca.pem"),
-        ("nats_tls_cert", "nats-cert.pem"),
-        ("nats_tls_key", "nats-key.pem"),
-    ] {
-        let path = site.directory.path().join(file);
-        let pem = std::fs::read_to_string(&path).unwrap();
-        let marked = format!("{MARK}{pem}");
-        let joined = format!("{pem}{marked}");
-        // Windows PowerShell writes this with `>`.
-        let utf_16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
-        for contents in [marked.as_bytes(), joined.as_bytes(), &utf_16] {
-            std::fs::write(&path, contents).unwrap();
-            expect_mark_error(&mut site.command(&["config", "check"]), setting, file);
-            expect_mark_error(&mut site.command(&["serve"]), setting, file);
+    let key = site.server.key.serialize_pem();
+    let pkcs_8 = key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
+    let headers = "KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n";
+    let traditional = key.replace("PRIVATE KEY", "EC PRIVATE KEY");
+    let traditional = traditional.replacen("KEY-----\n", headers, 1);
+    for file in ["key.pem", "nats-key.pem"] {
+        for encrypted in [&pkcs_8, &traditional] {
+            site.write(file, encrypted);
+            let message = site.check_error();
+            assert!(
+                message.contains(&format!("{file} is encrypted")),
+                "{message}"
+            );
         }
-        site.write(file, &pem);
+        site.write(file, &format!("{pkcs_8}{key}"));
+        site.check();
     }
-    site.check();
+}
+
+#[tokio::test]
+async fn a_certificate_without_its_intermediate_is_served_with_a_warning() {
+    let site = Site::new();
+    let alone = site.intermediate.issue(&site.server, VALID);
+    for complete in [
+        site.chain(VALID, VALID),
+        site.server.issue(&site.server, VALID),
+        site.root.issue(&site.server, VALID) + &site.root_pem(),
+    ] {
+        site.write("cert.pem", &complete);
+        assert!(!site.check().contains("warning"));
+    }
+    for incomplete in [alone.clone() + &site.root_pem(), alone] {
+        site.write("cert.pem", &incomplete);
+        let output = site.check();
+        assert!(output.contains("\"CN=intermediate\""), "{output}");
+        assert!(output.contains("fullchain.pem"), "{output}");
+    }
+    let (running, address) = site.serve();
+    running.log_line_with(&["WARN", "fullchain.pem"]);
+    site.renew(&running, &site.root.issue(&site.server, VALID));
+    running.log_line_with(&["WARN", "\"CN=root\"", "fullchain.pem"]);
+    metrics(address, &site.root_pem()).await;
 }
 
 #[test]
-fn a_byte_order_mark_in_ssl_cert_file_is_refused_only_if_nats_needs_that_file() {
-    let command = |site: &Site, words| {
-        site.write("system.pem", &format!("{MARK}{}", site.root_pem()));
-        let mut command = site.command(words);
-        command.env("SSL_CERT_FILE", "system.pem");
-        command
-    };
-    let site = nats_site("");
-    for words in [&["config", "check"][..], &["serve"]] {
-        expect_mark_error(&mut command(&site, words), "SSL_CERT_FILE", "system.pem");
+fn every_pem_file_may_have_a_byte_order_mark_or_a_comment_in_another_encoding() {
+    let site = nats_site("tls_client_certificates = 'optional'\ntls_client_ca = 'ca.pem'");
+    let mut check = site.command(&["config", "check"]);
+    check.env("SSL_CERT_FILE", "ca.pem");
+    for file in [
+        "cert.pem",
+        "key.pem",
+        "ca.pem",
+        "nats-cert.pem",
+        "nats-key.pem",
+    ] {
+        let pem = std::fs::read_to_string(site.directory.path().join(file)).unwrap();
+        let commented = [b"friendlyName: M\xfcller\n", pem.as_bytes()].concat();
+        let marked = marked_encodings(&pem.replace('\n', "\r\n"));
+        for contents in [commented].iter().chain(&marked) {
+            site.write(file, contents);
+            let (code, _, stderr) = run_to_completion(&mut check);
+            assert_eq!(code, 0, "{file}: {stderr}");
+        }
     }
-
-    let site = nats_site("nats_tls_ca = 'ca.pem'");
-    let (code, _, stderr) = run_to_completion(&mut command(&site, &["config", "check"]));
-    assert_eq!(code, 0, "{stderr}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::support::marked_encodings;
 
 /// A running `oncewire dev` with a temporary data directory.
 pub struct Dev {
@@ -294,7 +295,7 @@ fn errors_say_what_to_do_and_show_no_secret() {
     assert_exits(
         send("text", b"fine\n\xff\n"),
         2,
-        "message 2: the line is not UTF-8",
+        "message 2: it is not UTF-8",
     );
     assert_exits(
         send("text", &vec![b'x'; 1 << 20]),
@@ -308,6 +309,44 @@ fn errors_say_what_to_do_and_show_no_secret() {
         2,
         "longer than 16777216 bytes",
     );
+}
+
+#[test]
+fn send_streams_input_that_has_a_byte_order_mark() {
+    let dev = Dev::start(&[]);
+    let listener = start_listener(&mut dev.command(&["listen", "g"]));
+    for arguments in [&["send", "g"][..], &["send", "g", "--stream", "s"]] {
+        for bytes in marked_encodings("grüß 😀\n\nਊ\n") {
+            let mut sender = RunningProcess::start(dev.command(arguments).stdin(Stdio::piped()));
+            let mut input = sender.child.take_stdin().unwrap();
+            for byte in bytes {
+                input.write_all(&[byte]).unwrap();
+            }
+            for line in ["grüß 😀", "", "ਊ"] {
+                assert_eq!(listener.line(), line);
+            }
+            drop(input);
+            assert_eq!(sender.end().0, Some(0));
+        }
+    }
+}
+
+#[test]
+fn send_skips_the_empty_lines_of_json_lines() {
+    let dev = Dev::start(&[]);
+    let listener = start_listener(&mut dev.command(&["listen", "g"]));
+    let send = || dev.command(&["send", "g", "--type", "json"]);
+    assert_exits(with_input(&mut send(), "\n1\n \n2\n\n"), 0, "");
+    assert_exits(with_input(send().args(["--id", "a"]), "3\n\n"), 0, "");
+    let [_, powershell, _] = marked_encodings("4\r\n\r\n{\r\n");
+    assert_exits(
+        with_input(&mut send(), powershell),
+        2,
+        "message 2 (line 3): ",
+    );
+    for line in ["1", "2", "3", "4"] {
+        assert_eq!(listener.line(), line);
+    }
 }
 
 #[test]
@@ -411,4 +450,33 @@ fn token_accepts_only_a_well_formed_producer_role() {
         [role]
     );
     assert_exits(token("oncewire.producer.billing"), 2, "NAME@POSITION");
+}
+
+#[test]
+fn listen_takes_a_configuration_file_names_its_hub_and_stays_out_of_presence() {
+    let address = oncewire_harness::nats::free_address().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let settings = format!(
+        "listen = '{address}'\naccess_key = '{KEY}'\nstore = 'memory'\npresence = [{{ groups = '**' }}]"
+    );
+    std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
+    let command = |arguments: &[&str]| {
+        let mut command = oncewire_in(directory.path(), arguments);
+        command.args(["--config", "oncewire.toml"]);
+        command
+    };
+    let gateway = RunningProcess::start(&mut command(&["serve", "--print-connection-string"]));
+    gateway.line_starting_with("connection string");
+
+    let listener = RunningProcess::start(&mut command(&["listen", "room", "--hub", "desk"]));
+    assert_eq!(listener.log_line(), "listening to room in the hub desk");
+    let watch = ["listen", "room!presence", "--hub", "desk", "--count", "1"];
+    let (code, list, stderr) = run_to_completion(&mut command(&watch));
+    assert_eq!(code, 0, "{stderr}");
+    let list: Value = serde_json::from_str(&list).unwrap();
+    assert_eq!(list["members"], json!([]));
+
+    let send = ["send", "room", "21", "--latest", "--hub", "desk"];
+    assert_exits(run_to_completion(&mut command(&send)), 0, "");
+    assert_eq!(listener.line(), "21");
 }

@@ -93,7 +93,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
         r#"secondary_access_key = "***" # variable ONCEWIRE_SECONDARY_KEY"#,
         r#"log = "debug" # flag --log"#,
         "retry_guard_seconds = 10 # flag --retry-guard",
-        "allow_unchecked_sync = true # file",
+        "allow_unchecked_sync = false # variable ONCEWIRE_ALLOW_UNCHECKED_SYNC",
         "hubs_max = 1 # file",
         r#"durability = "sync" # default"#,
         "# sessions_max is not set",
@@ -316,8 +316,8 @@ fn the_variables_of_the_image_yield_to_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let run = |file: &str, arguments: &[&str]| {
         std::fs::write(directory.path().join("image.toml"), file).unwrap();
-        let mut command = oncewire(arguments);
-        command.current_dir(&directory).envs([
+        let mut command = oncewire_in(directory.path(), arguments);
+        command.envs([
             ("ONCEWIRE_CONFIG", "image.toml"),
             ("ONCEWIRE_DEFAULT_LISTEN", "0.0.0.0:1001"),
             ("ONCEWIRE_DEFAULT_TLS_LISTEN", "0.0.0.0:1002"),

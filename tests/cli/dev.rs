@@ -90,13 +90,13 @@ fn with_a_file_a_change_that_deletes_data_waits_for_the_operator() {
 
 #[test]
 fn without_a_file_a_change_that_deletes_data_waits_for_the_operator() {
-    let history = "hubs.chat.history = [{ groups = 'lobby', messages_max = 5000 }]";
+    let history = "hubs.chat.history = [{ groups = 'lobby', seconds = 200000 }]";
     let dev = Dev::with_file(tempfile::tempdir().unwrap(), history);
     assert_exits(run(&dev, "send lobby hello"), 0, "");
 
     let dev = Dev::start_in(dev.stop(), &[]);
     let watch = "listen lobby!presence --count 1";
-    assert_exits(run(&dev, watch), 1, "has no presence rule");
+    assert_exits(run(&dev, watch), 1, "rules is waiting");
     let apply = ["rules", "apply", "--hub", "chat"];
     assert_exits(
         run_to_completion(&mut oncewire_in(dev.directory.path(), &apply)),

@@ -180,6 +180,13 @@ fn token_refuses_a_user_that_the_gateway_would_refuse() {
 }
 
 #[test]
+fn token_refuses_an_empty_user() {
+    let arguments = ["token", "--hub", "chat", "--access-key", KEY, "--user", ""];
+    let message = expect_usage_error(&mut oncewire(&arguments));
+    assert!(message.contains("--user"), "{message}");
+}
+
+#[test]
 fn token_reads_the_gateways_configuration_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("oncewire.toml");

@@ -1,8 +1,8 @@
-//! Keys that a stranger can guess: those of `oncewire dev`, and the paths of files.
+//! Keys that a stranger can guess: those of `oncewire dev`, placeholders, and the paths of files.
 
 use std::fs;
 
-use oncewire::config::{DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_KEY};
+use oncewire::config::{DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_KEY, Secret};
 
 use super::*;
 
@@ -134,10 +134,74 @@ fn the_path_of_a_file_is_not_a_secret_and_is_not_shown() {
             assert_refused(&mut check(root, &format!("{section}{key} = '{path}'")), key);
         }
     }
-    // A key in base64 can start with a slash.
-    for secret in [format!("{absolute}.none"), format!("{FILE_NAME}.d")] {
-        let mut command = check(root, &format!("secondary_access_key = '{secret}'"));
-        let (code, _, stderr) = run_to_completion(&mut command);
-        assert_eq!(code, 0, "{stderr}");
+    let mut command = check(root, &format!("secondary_access_key = '{FILE_NAME}.d'"));
+    let (code, _, stderr) = run_to_completion(&mut command);
+    assert_eq!(code, 0, "{stderr}");
+}
+
+#[test]
+fn a_placeholder_or_the_path_of_an_unmounted_secret_is_not_a_secret() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let handler = "[[event_handlers]]\nurl_template = 'http://127.0.0.1:1/'\n";
+    for text in [
+        "$(cat /run/secrets/oncewire_access_key)",
+        "\"$(cat /run/secrets/oncewire_access_key)\"",
+        "`cat /run/secrets/oncewire_access_key`",
+        "{{ vault_oncewire_access_key_production }}",
+        "${{ secrets.ONCEWIRE_PRODUCTION_ACCESS_KEY }}",
+        "production-${ONCEWIRE_PRODUCTION_ACCESS_KEY}",
+        "$ONCEWIRE_PRODUCTION_ACCESS_KEY_2027",
+        "%ONCEWIRE_PRODUCTION_ACCESS_KEY_2027%",
+        "<the-access-key-of-your-own-gateway>",
+        "op://production/oncewire/the-access-key",
+        "$CREDENTIALS_DIRECTORY/oncewire-access-key",
+        "/run/secrets/oncewire_access_key_2027",
+        "/run/keys/OncewireProductionAccessKey",
+        "/mounted/oncewire/production/accesskey",
+        "/Secrets/OncewireProductionAccessKey",
+        "./keys/oncewire-production-access-key",
+        "secrets/oncewire-production-access-key",
+        "config/keys/oncewire-production-access-key.txt",
+        "prod-$(cat /run/secrets/oncewire_access_key)",
+        "$(cat /run/secrets/oncewire_access_key) # signs tokens",
+        "/run/secrets/oncewire_access_key # signs tokens",
+    ] {
+        let assert_refused = |command: &mut Command, key: &str| {
+            let message = expect_usage_error(command.env("HOLDS_TEXT", text));
+            let is_explained = message.contains(key) && message.contains("{file:PATH}");
+            assert!(is_explained && !message.contains(text), "{text}: {message}");
+        };
+        for (variable, key) in SECRETS {
+            assert_refused(check(root, "").env(variable, text), key);
+        }
+        let mut command = check(root, "");
+        assert_refused(command.env("ONCEWIRE_NATS_PASSWORD", text), "nats_password");
+        let settings = format!("{handler}bearer_token = '{{env:HOLDS_TEXT}}'");
+        assert_refused(&mut check(root, &settings), "bearer_token");
+    }
+}
+
+#[test]
+fn random_keys_and_ordinary_passwords_are_secrets() {
+    let mut secrets = Vec::from(
+        [
+            "$uperSecret1",
+            "pa$(s)word",
+            "50%off%today",
+            "pass/word-1",
+            "/x7$Q_p!2.m#",
+            "1//0gAbC-dEf_123",
+            "ws://localhost:7080/secrets/client/hubs/chat",
+        ]
+        .map(str::to_owned),
+    );
+    for seed in 0..20_000_u32 {
+        let bytes = <sha2::Sha256 as sha2::Digest>::digest(seed.to_le_bytes());
+        secrets.push(format!("/{}", &data_encoding::BASE64.encode(&bytes)[1..]));
+        secrets.push(data_encoding::BASE64URL_NOPAD.encode(&bytes));
+    }
+    for secret in secrets {
+        assert_eq!(Secret::resolve(&secret).expose(), secret);
     }
 }

@@ -9,12 +9,15 @@ mod event_handlers;
 mod first_use;
 mod guessable_keys;
 mod log;
+mod many_lines;
 mod revoke;
+mod saved_values;
 mod secrets;
 mod streams;
 mod subscription;
 mod terminal;
 mod tls;
+mod variables;
 mod versions;
 
 use std::cell::Cell;
@@ -679,7 +682,7 @@ fn serve_enables_the_demo_only_on_request_and_warns_about_it() {
         running.signal("TERM");
         let (_, log) = running.end();
         assert_eq!(
-            log.contains("WARN") && log.contains("tokens for the demo's three hubs"),
+            log.contains("WARN") && log.contains("tokens for the demo's hubs"),
             status == "200",
             "{log}"
         );

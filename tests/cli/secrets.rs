@@ -138,8 +138,11 @@ fn no_flag_and_no_variable_shows_credentials() {
     let words = || help.split([' ', '\n', '=', ']', ',']);
     let flags: std::collections::BTreeSet<_> =
         words().filter(|word| word.starts_with("--")).collect();
+    let keys = Config::schema()["properties"].as_object().unwrap().keys();
     let variables: Vec<_> = words()
         .filter(|word| word.starts_with("ONCEWIRE_"))
+        .map(|word| word.trim_end_matches('.').to_owned())
+        .chain(keys.map(|key| format!("ONCEWIRE_{}", key.to_uppercase())))
         .collect();
     assert!(flags.len() > 30 && variables.len() > 30, "{help}");
     let show = || oncewire(&["config", "show"]);

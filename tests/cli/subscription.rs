@@ -418,6 +418,18 @@ fn a_listing_goes_through_the_pages_up_to_its_count() {
 }
 
 #[test]
+fn a_purge_drops_the_named_dead_letters() {
+    let dev = Dev::with_messages_in_each_state();
+    let keys = dev.listed("--state dead", "key");
+    let purge = format!(
+        "purge mailer --state dead --key {}",
+        keys[1].as_str().unwrap()
+    );
+    assert_eq!(dev.subscription_ok(&purge), "purged dead messages: 1\n");
+    assert_eq!(dev.listed("--state dead", "key"), keys[..1]);
+}
+
+#[test]
 fn a_replay_puts_the_named_dead_letters_or_all_at_the_end_of_the_queue() {
     let dev = Dev::with_messages_in_each_state();
     let keys = dev.listed("--state dead", "key");

@@ -112,7 +112,7 @@ fn progress_bars_and_colours_appear_only_on_a_terminal() {
             "exec env {variable} setpriv --pdeathsig KILL oncewire serve --listen 127.0.0.1:0 --access-key {KEY}"
         );
         let mut terminal = Terminal::run(directory.path(), &line);
-        terminal.wait_for("connection string");
+        terminal.wait_for("ready: ");
         terminal.press("\x03");
         terminal.wait_for("stopped");
         terminal.wait_for("restoring hubs ");
@@ -139,5 +139,25 @@ fn a_hub_is_emptied_only_if_its_name_is_typed() {
         terminal.wait_for("Type the hub's name");
         terminal.press(answer);
         terminal.wait_for(result);
+    }
+}
+
+#[test]
+#[ignore = "needs the program script"]
+fn serve_prints_its_key_on_a_terminal_only_on_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let serve =
+        format!("exec oncewire serve --store memory --listen 127.0.0.1:0 --access-key {KEY}");
+    for (flag, is_printed) in [("", false), ("--print-connection-string", true)] {
+        let mut terminal = Terminal::run(directory.path(), &format!("{serve} --log off {flag}"));
+        terminal.wait_for("\n");
+        terminal.press("\x03");
+        assert!(
+            terminal.screen.contains("http://127.0.0.1:"),
+            "{}",
+            terminal.screen
+        );
+        assert_eq!(terminal.screen.contains(KEY), is_printed);
+        terminal.running.end();
     }
 }

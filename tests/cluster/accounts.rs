@@ -1,4 +1,4 @@
-//! NATS accounts with limits on streams and on the size of messages.
+//! NATS accounts with limits on connections, on streams and on the size of messages.
 
 use std::sync::Arc;
 
@@ -6,11 +6,11 @@ use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{CheckpointChange, NatsStore, Store, StoreErrorCause};
-use oncewire_harness::nats::Nats;
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Body, BootId, CheckpointKey, HistoryRecord, MessageRecord, Offset, Proposer, Published, Record,
     Time,
 };
+use oncewire_harness::nats::Nats;
 use oncewire_protocol::wire::{HubName, Metadata, Payload, PayloadKind};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
@@ -107,7 +107,7 @@ fn record(body: Body) -> Arc<Record> {
     })
 }
 
-fn published(bytes: usize) -> Arc<Record> {
+pub fn published(bytes: usize) -> Arc<Record> {
     record(Body::Message(MessageRecord::Published(Published {
         publisher: None,
         user_id: None,
@@ -120,6 +120,7 @@ fn published(bytes: usize) -> Arc<Record> {
         },
         metadata: Metadata::default(),
         client: None,
+        is_latest: false,
     })))
 }
 
@@ -417,4 +418,34 @@ async fn a_checkpoint_is_split_again_when_max_payload_is_lowered() {
     .await;
     let parts: Vec<_> = log.load_checkpoints("large").try_concat().await.unwrap();
     assert!(parts.len() == 1 && parts[0].1.bytes == content);
+}
+
+/// Returns the number of gateways' connections to all servers.
+fn count_connections(nats: &Nats) -> usize {
+    let count = |index| {
+        let page = nats.monitor_page(index, "connz").unwrap();
+        page.matches(r#""name": "oncewire"#).count()
+    };
+    (0..nats.urls().len()).map(count).sum()
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_gateway_beyond_max_connections_of_the_account_names_the_limit() {
+    let limits = account("", 2 << 20).replace("limits {", "limits { max_connections: 8,");
+    let cluster = Cluster::on(Nats::start_with(3, &limits).unwrap(), "");
+    let _a = cluster.node("a").await;
+    wait_until(async || count_connections(&cluster.nats) == 4).await;
+    let _b = cluster.node("b").await;
+    wait_until(async || count_connections(&cluster.nats) == 8).await;
+    expect_output(&mut cluster.serve("c"), 1, &["raise max_connections"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_gateway_beyond_max_connections_of_the_server_names_the_limit() {
+    let cluster = Cluster::on(Nats::start_with(1, "max_connections: 2").unwrap(), "");
+    let _gateways = cluster.pair().await;
+    assert_eq!(count_connections(&cluster.nats), 2);
+    expect_output(&mut cluster.serve("c"), 1, &["raise max_connections"]).await;
 }

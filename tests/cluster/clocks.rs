@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
 use oncewire::engine::format_time;
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -41,7 +41,7 @@ async fn a_gateway_whose_link_is_too_narrow_is_not_ready_until_it_has_caught_up(
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
     let started = Instant::now();
     let load = async {
-        for count in 1.. {
+        for count in 1..usize::MAX {
             ticks.tick().await;
             api.publish("other", &[&text]).await;
             let seconds = started.elapsed().as_secs_f64().max(1.0);
@@ -95,6 +95,22 @@ async fn a_leader_that_hears_nats_late_resigns_and_leads_again_when_it_is_the_la
     wait_for_health(a.address, 200, LAGGING).await;
     link.set_speed(LinkSpeed::default());
     assert_eq!(slow.take_one("jobs").await["data"], "4");
+}
+
+/// Three round trips in a row would hold up its heartbeats for so long that it is declared gone.
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_gateway_that_hears_nats_late_stays_in_the_cluster() {
+    let cluster = Cluster::start();
+    let ((a, link), b) = tokio::join!(node_behind_link(&cluster, "a"), cluster.node("b"));
+    let mut ann = a.reliable("ann").await;
+    make_late(&link).await;
+    let api = Api::new([b.address]);
+    for _ in 0..12 {
+        api.publish("room", &["late"]).await;
+        assert_eq!(ann.read().await["data"], "late");
+    }
+    assert!(!b.log().contains("declared gone"), "{}", b.log());
 }
 
 #[tokio::test]

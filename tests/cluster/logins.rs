@@ -62,11 +62,10 @@ impl Files {
         )
     }
 
-    /// Puts a byte order mark at the start of a file, and returns the file's former text.
-    fn mark(&self, name: &str) -> String {
+    /// Saves a file again, in the one of [`marked_encodings`] that has this index.
+    fn mark(&self, name: &str, encoding: usize) {
         let text = fs::read_to_string(self.path(name)).unwrap();
-        self.write(name, &format!("\u{feff}{text}"));
-        text
+        fs::write(self.path(name), &marked_encodings(&text)[encoding]).unwrap();
     }
 
     fn with_certificate(&self, mut command: Command) -> Command {
@@ -90,7 +89,8 @@ async fn renewed_credentials_are_read_and_expired_or_half_written_ones_are_survi
         &format!("nats_credentials = {:?}", files.path("creds")),
     );
     let valid = operator.credentials(0);
-    files.write("creds", &format!("\u{feff}{valid}"));
+    files.write("creds", &valid);
+    files.mark("creds", 1);
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;
     let mut bob = a.reliable("bob").await;
@@ -200,28 +200,52 @@ async fn a_renewed_authority_and_client_certificate_are_read_and_half_written_on
     let key = fs::read_to_string(files.path("client-key")).unwrap();
     files.write("client-key", &key[..key.len() / 2]);
     cluster.nats.restart_all().unwrap();
-    a.wait_for_log("could not load private key").await;
+    a.wait_for_log("nats_tls_key: ").await;
     files.write("client-key", &key);
     publish_until_stored(&mut ann, 1, "renewed").await;
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn a_renewed_tls_file_with_a_byte_order_mark_is_reported_and_can_be_repaired() {
+async fn tls_files_with_byte_order_marks_work_at_the_start_and_when_renewed() {
     let files = Files::new();
-    files.issue_certificates();
+    let issue_marked = |encoding| {
+        files.issue_certificates();
+        for name in ["ca", "client", "client-key"] {
+            files.mark(name, encoding);
+        }
+    };
+    issue_marked(0);
     let mut cluster = files.tls_cluster("verify: true", "");
     let a = Node::start(&mut files.with_certificate(cluster.serve("a"))).await;
     let mut ann = a.reliable("ann").await;
 
-    for (ack_id, name) in [(1, "ca"), (2, "client"), (3, "client-key")] {
-        let text = files.mark(name);
-        cluster.nats.restart_all().unwrap();
-        let problem = format!("{} has a byte order mark", files.path(name).display());
-        a.wait_for_log(&problem).await;
-        files.write(name, &text);
-        publish_until_stored(&mut ann, ack_id, "repaired").await;
-    }
+    issue_marked(1);
+    cluster.nats.restart_all().unwrap();
+    publish_until_stored(&mut ann, 1, "renewed").await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn without_nats_tls_ca_only_the_authorities_of_the_system_are_trusted() {
+    let files = Files::new();
+    files.issue_certificates();
+    files.mark("ca", 1);
+    let cluster = Cluster::on(files.tls_cluster("verify: false", "").nats, "");
+    let mut untrusting = cluster.serve("a");
+    untrusting.env("SSL_CERT_FILE", files.path("client"));
+    expect_output(&mut untrusting, 2, &["check nats_tls_ca"]).await;
+    Node::start(cluster.serve("a").env("SSL_CERT_FILE", files.path("ca"))).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn nats_tls_ca_works_although_the_authorities_of_the_system_are_unreadable() {
+    let files = Files::new();
+    files.issue_certificates();
+    let cluster = files.tls_cluster("verify: true", "");
+    let mut serve = files.with_certificate(cluster.serve("a"));
+    Node::start(serve.env("SSL_CERT_FILE", files.path("missing"))).await;
 }
 
 #[tokio::test]

@@ -20,6 +20,7 @@ mod rest;
 mod restore;
 mod rules;
 mod saved;
+mod slow_link;
 mod startup;
 mod status;
 mod telemetry;

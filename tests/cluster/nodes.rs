@@ -297,7 +297,6 @@ pub fn publish_no_echo(ack_id: u64, text: &str) -> serde_json::Value {
 }
 
 /// Prints the elapsed time, for information only.
-#[expect(clippy::print_stdout, reason = "reports timings of full runs")]
 pub fn print_elapsed(label: &str, started_at: Instant) {
     println!("{label}: {:.2?}", started_at.elapsed());
 }

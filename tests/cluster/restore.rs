@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use oncewire::gateway::nats_settings;
 use oncewire::store::{NatsStore, StoreErrorCause};
+use oncewire_core::log::Offset;
 use oncewire_harness::nats::Nats;
-use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -2,8 +2,8 @@
 
 use oncewire::gateway::nats_settings;
 use oncewire::store::NatsStore;
-use oncewire_protocol::hub::{RepairError, StoredParts};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{RepairError, StoredParts};
+use oncewire_core::log::{
     BootId, CheckpointChange, CheckpointKey, DefinitionsCheckpoint, Offset, Time,
 };
 use oncewire_protocol::wire::HubName;

@@ -6,9 +6,9 @@ use futures_util::future::{FutureExt, try_join_all};
 use oncewire::engine::{Action, Engine, EngineOptions};
 use oncewire::gateway::nats_settings;
 use oncewire::store::NatsStore;
+use oncewire_core::hub::CheckpointConfig;
+use oncewire_core::log::{Audience, BootId, HealthStatus, RECORD_VERSION, Selection};
 use oncewire_harness::nats::Nats;
-use oncewire_protocol::hub::CheckpointConfig;
-use oncewire_protocol::log::{Audience, BootId, HealthStatus, RECORD_VERSION, Selection};
 use oncewire_protocol::wire::{HubName, UserId};
 use serde_json::Value;
 

@@ -1,10 +1,6 @@
 /** The commands that the tests of this directory run. */
-import {
-  binary,
-  repositoryFile,
-  startCommand,
-} from "../support/js/processes.js";
-import { PATIENCE_MS } from "../support/js/waiting.js";
+import { binary, repositoryFile, startCommand } from "../tools/js/processes.js";
+import { PATIENCE_MS } from "../tools/js/waiting.js";
 
 process.env.PYTHONPATH = repositoryFile("clients/python");
 // Otherwise each of the many starts may compile all its modules.

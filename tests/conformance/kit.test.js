@@ -13,9 +13,9 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
-import { Deployment } from "../support/js/deployment.js";
-import { binary, repositoryFile } from "../support/js/processes.js";
-import { until } from "../support/js/waiting.js";
+import { Deployment } from "../tools/js/deployment.js";
+import { binary, repositoryFile } from "../tools/js/processes.js";
+import { until } from "../tools/js/waiting.js";
 import { reference, runKit } from "./commands.js";
 import { readRules } from "./kit/rules.js";
 import { SCENARIOS } from "./scenarios/index.js";

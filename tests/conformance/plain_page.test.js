@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { repositoryFile } from "../support/js/processes.js";
+import { repositoryFile } from "../tools/js/processes.js";
 import { runKit } from "./commands.js";
 
 const ADAPTER = repositoryFile("tests/conformance/adapters/plain_page.js");

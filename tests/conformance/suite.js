@@ -10,7 +10,7 @@ import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../support/js/deployment.js";
+} from "../tools/js/deployment.js";
 import { runKit } from "./commands.js";
 import { MIXES, mixesFor, mixFaults } from "./kit/mix.js";
 import { Stage } from "./kit/stage.js";

@@ -7,11 +7,11 @@ import { after, test } from "node:test";
 import { pathToFileURL } from "node:url";
 
 import { installClient } from "../../clients/typescript/test/support/install.js";
-import { Gateway } from "../support/js/gateway.js";
-import { page } from "../support/js/pages.js";
-import { python, repositoryFile } from "../support/js/processes.js";
-import { Reader } from "../support/js/reader.js";
-import { until, within } from "../support/js/waiting.js";
+import { Gateway } from "../tools/js/gateway.js";
+import { page } from "../tools/js/pages.js";
+import { python, repositoryFile } from "../tools/js/processes.js";
+import { Reader } from "../tools/js/reader.js";
+import { until, within } from "../tools/js/waiting.js";
 
 const GUIDE = page("docs/basics/authentication.md");
 const FORBIDDEN = { name: "RefusedError", code: "Forbidden" };
@@ -188,9 +188,7 @@ test("a private group's messages, history and presence are for its two users, an
 
   await assert.rejects(read(eve, group), FORBIDDEN);
   await assert.rejects(eve.publish(group, { text: "x" }), FORBIDDEN);
-  // In the same tab, a second refused join would wait 5 s for a new token.
-  const watcher = await openTab(t, "eve");
-  await assert.rejects(watcher.watch(group, assert.fail), FORBIDDEN);
+  await assert.rejects(eve.watch(group, assert.fail), FORBIDDEN);
   assert.equal(eve.status, "connected");
   const url = new URL(await (await tokens.POST(requestOf("eve"))).text());
   const overRest = await fetch(

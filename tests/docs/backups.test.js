@@ -1,5 +1,5 @@
 /**
- * The commands of the pages on backups and on the move to a cluster.
+ * The commands of the page on backups, including the move to a cluster.
  */
 import assert from "node:assert/strict";
 import { mkdir } from "node:fs/promises";
@@ -7,14 +7,13 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { singleNats } from "../operations/support/container.js";
-import { ACCESS_KEY } from "../support/js/gateway.js";
-import { page } from "../support/js/pages.js";
-import { Reader } from "../support/js/reader.js";
-import { callRest, fetchRest } from "../support/js/service.js";
-import { within } from "../support/js/waiting.js";
+import { ACCESS_KEY } from "../tools/js/gateway.js";
+import { page } from "../tools/js/pages.js";
+import { Reader } from "../tools/js/reader.js";
+import { callRest, fetchRest } from "../tools/js/service.js";
+import { within } from "../tools/js/waiting.js";
 
 const BACKUPS = page("docs/operations/backups.md");
-const MOVE = page("docs/operations/to-cluster.md");
 const SERVE = "oncewire serve --config oncewire.toml";
 
 /** Returns the lines of configuration for a NATS server that it starts. */
@@ -60,7 +59,7 @@ for (const store of ["disk", "NATS"]) {
 
     await queue(SERVE, "first");
     await queue(SERVE, "after the backup", async () => {
-      const told = await follow("log backup");
+      const told = await follow("log backup", "/backups/monday");
       assert.match(told.at(-1), /backed up to .*backups\/monday/);
     });
     await reader.run(BACKUPS.block("sh", "log verify")).done();
@@ -76,13 +75,13 @@ test("a gateway's jobs move to a cluster and back", async (t) => {
   const { reader, toml, queue } = await operator(t);
   await reader.paste("cluster.toml", (await startNats(t)) + toml);
   await queue(SERVE, "first");
-  await reader.run(MOVE.block("sh", "log restore")).done();
-  const cluster = MOVE.block("sh", "serve --config cluster.toml");
+  await reader.run(BACKUPS.block("sh", "data-before-cluster")).done();
+  const cluster = BACKUPS.block("sh", "serve --config cluster.toml");
   assert.deepEqual(await queue(cluster, "second"), ["first", "second"]);
-  const back = MOVE.block("sh", "log backup");
+  const back = BACKUPS.block("sh", "log backup --config cluster.toml");
   assert.deepEqual(await queue(back, "third"), ["first", "second", "third"]);
 });
 
-test("every code block of these pages is tested", () => {
-  assert.deepEqual([...BACKUPS.leftOut(), ...MOVE.leftOut()], []);
+test("every code block of the page is tested", () => {
+  assert.deepEqual(BACKUPS.leftOut(), []);
 });

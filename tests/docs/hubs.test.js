@@ -6,13 +6,13 @@ import { mkdir } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { ACCESS_KEY } from "../support/js/gateway.js";
-import { page } from "../support/js/pages.js";
-import { freePort } from "../support/js/ports.js";
-import { Reader } from "../support/js/reader.js";
-import { recordingHandler } from "../support/js/recording_handler.js";
-import { callRest } from "../support/js/service.js";
-import { within } from "../support/js/waiting.js";
+import { ACCESS_KEY } from "../tools/js/gateway.js";
+import { page } from "../tools/js/pages.js";
+import { freePort } from "../tools/js/ports.js";
+import { Reader } from "../tools/js/reader.js";
+import { recordingHandler } from "../tools/js/recording_handler.js";
+import { callRest } from "../tools/js/service.js";
+import { within } from "../tools/js/waiting.js";
 
 const GUIDE = page("docs/guides/hub-per-customer.md");
 
@@ -45,7 +45,8 @@ test("a customer is added, measured, emptied and restored, and another keeps its
   await reader.paste("oncewire.toml", own + localize(GUIDE.block("toml")));
   await mkdir(path.join(reader.home, "backups"));
   const checked = await run("oncewire config check oncewire.toml").done();
-  assert.deepEqual(checked, ["the configuration is valid"]);
+  assert.match(checked[0], /^read the configuration file .*oncewire\.toml$/);
+  assert.deepEqual(checked.slice(1), ["the configuration is valid"]);
 
   const serving = await serve();
   await follow("oncewire token");

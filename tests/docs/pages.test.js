@@ -8,10 +8,10 @@ import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
-import { ACCESS_KEY, Gateway } from "../support/js/gateway.js";
-import { otherPages, page, pages } from "../support/js/pages.js";
-import { repositoryFile } from "../support/js/processes.js";
-import { Reader } from "../support/js/reader.js";
+import { ACCESS_KEY, Gateway } from "../tools/js/gateway.js";
+import { otherPages, page, pages } from "../tools/js/pages.js";
+import { repositoryFile } from "../tools/js/processes.js";
+import { Reader } from "../tools/js/reader.js";
 
 const BOOK = pages.filter(({ file }) => file.startsWith("docs/"));
 
@@ -161,7 +161,7 @@ test("the configuration and command line references match the generated output",
 test("the table of errors has each error name and close code", () => {
   const { file, prose } = page("docs/reference/errors.md");
   const source = (name) =>
-    readFileSync(repositoryFile(`protocol/common/src/wire/${name}`), "utf8");
+    readFileSync(repositoryFile(`protocol/src/wire/${name}`), "utf8");
   assertNamed(prose, all(/Self::\w+ => "(\w+)"/g, source("error.rs")), file);
   assertNamed(prose, all(/^ +\w+ = (\d{4}),$/gm, source("close.rs")), file);
 });

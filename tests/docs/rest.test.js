@@ -5,8 +5,8 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { page } from "../support/js/pages.js";
-import { repositoryFile } from "../support/js/processes.js";
+import { page } from "../tools/js/pages.js";
+import { repositoryFile } from "../tools/js/processes.js";
 
 const HUB = "/api/hubs/{hub}";
 /** A row with a method, a path, what the operation does, and its origin. */

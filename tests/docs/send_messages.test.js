@@ -8,11 +8,11 @@ import { test } from "node:test";
 import { OncewireClient } from "../../clients/typescript/dist/node.js";
 import { Hub } from "../../clients/typescript/dist/server.js";
 import { installClient } from "../../clients/typescript/test/support/install.js";
-import { publishMalformed } from "../support/js/malformed.js";
-import { page } from "../support/js/pages.js";
-import { python, repositoryFile } from "../support/js/processes.js";
-import { dev, Reader } from "../support/js/reader.js";
-import { until } from "../support/js/waiting.js";
+import { publishMalformed } from "../tools/js/malformed.js";
+import { page } from "../tools/js/pages.js";
+import { python, repositoryFile } from "../tools/js/processes.js";
+import { dev, Reader } from "../tools/js/reader.js";
+import { until } from "../tools/js/waiting.js";
 
 const PAGE = page("docs/basics/send-messages.md");
 const ROLES = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
@@ -125,6 +125,15 @@ const SENDS = {
         ["Maintenance at noon"],
       ]),
     ),
+  },
+  "a group and a user at once": {
+    JavaScript: "publishMany",
+    Python: "publish_many",
+    gets: {
+      ada: ["Doors open", "First talk", "You are next"],
+      adaAgain: ["Doors open", "First talk", "You are next"],
+      bob: ["Doors open", "First talk"],
+    },
   },
   "everybody else": {
     JavaScript: "excluded",

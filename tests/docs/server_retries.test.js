@@ -7,13 +7,13 @@ import http from "node:http";
 import { buffer } from "node:stream/consumers";
 import { describe, test } from "node:test";
 
-import { clientUrl } from "../support/js/client.js";
-import { ACCESS_KEY, Gateway } from "../support/js/gateway.js";
-import { JsonClient } from "../support/js/json_client.js";
-import { page } from "../support/js/pages.js";
-import { Reader } from "../support/js/reader.js";
-import { serviceOf } from "../support/js/service.js";
-import { until } from "../support/js/waiting.js";
+import { clientUrl } from "../tools/js/client.js";
+import { ACCESS_KEY, Gateway } from "../tools/js/gateway.js";
+import { JsonClient } from "../tools/js/json_client.js";
+import { page } from "../tools/js/pages.js";
+import { Reader } from "../tools/js/reader.js";
+import { serviceOf } from "../tools/js/service.js";
+import { until } from "../tools/js/waiting.js";
 
 /** By default, the SDKs give up after four attempts. */
 const FAILED_ATTEMPTS = 5;

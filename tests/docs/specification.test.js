@@ -4,12 +4,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { clientUrl } from "../support/js/client.js";
-import { Gateway } from "../support/js/gateway.js";
-import { JsonClient } from "../support/js/json_client.js";
-import { page } from "../support/js/pages.js";
-import { callRest, serviceOf } from "../support/js/service.js";
-import { until } from "../support/js/waiting.js";
+import { clientUrl } from "../tools/js/client.js";
+import { Gateway } from "../tools/js/gateway.js";
+import { JsonClient } from "../tools/js/json_client.js";
+import { page } from "../tools/js/pages.js";
+import { callRest, serviceOf } from "../tools/js/service.js";
+import { until } from "../tools/js/waiting.js";
 
 const SPECIFICATION = page("docs/reference/client-specification.md");
 const WORDS_MAX = 3900;

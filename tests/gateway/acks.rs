@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use oncewire::engine::Action;
-use oncewire_protocol::hub::FingerprintLimits;
-use oncewire_protocol::log::Permission;
+use oncewire_core::hub::FingerprintLimits;
+use oncewire_core::log::Permission;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName};
 use serde_json::json;
 

@@ -15,7 +15,7 @@ use crate::gateway::diagnostics::wait_for_metric_at;
 use crate::gateway::tls::TlsFixture;
 use crate::support::*;
 
-/// The most `connect` calls that one configured handler gets at once.
+/// The default of `connect_calls_max`.
 const CALLS_MAX: usize = 128;
 
 /// An event handler that answers its calls in their order, when the test releases them.
@@ -28,7 +28,8 @@ struct Handler {
 }
 
 impl Handler {
-    /// Starts a handler whose responses have this body. The user `failing` gets the status 500.
+    /// Starts a handler whose responses have this body. The user `failing` gets the status 500, and a user whose
+    /// name starts with `healthy-` needs no release.
     async fn start(body: &'static str) -> Self {
         rlimit::increase_nofile_limit(u64::MAX).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -41,7 +42,9 @@ impl Handler {
         let respond = async move |headers: HeaderMap, _body: String| {
             let user = headers["ce-userid"].to_str().unwrap().to_owned();
             serving.calls.lock().push(user.clone());
-            serving.releases.acquire().await.unwrap().forget();
+            if !user.starts_with("healthy-") {
+                serving.releases.acquire().await.unwrap().forget();
+            }
             match user.as_str() {
                 "failing" => (StatusCode::INTERNAL_SERVER_ERROR, body),
                 _ => (StatusCode::OK, body),
@@ -69,7 +72,7 @@ impl Handler {
         // On a slow machine, a held call would otherwise count as slow or hanging, and change the number of calls.
         config.limits.connect_times = ConnectTimes {
             slow_call: Duration::MAX,
-            silence: Duration::MAX,
+            stall: Duration::MAX,
         };
         config.limits.head_timeout = test_timeout();
     }
@@ -286,4 +289,45 @@ async fn a_handler_gets_every_disconnected_of_unopened_sessions_but_few_at_once(
     notified.expect(AT_ONCE).await;
     notified.releases.add_permits(CLIENTS);
     notified.expect(CLIENTS).await;
+}
+
+#[tokio::test]
+async fn a_setting_limits_the_calls_and_a_gauge_shows_the_limit() {
+    let handler = Handler::start("").await;
+    let gateway = Gateway::with(|config| {
+        handler.configure(config);
+        let other: Config = toml::from_str(&handler.section("'connected'")).unwrap();
+        config.event_handlers.extend(other.event_handlers);
+        config.connect_calls_max = 5;
+    })
+    .await;
+    let address = gateway.address();
+    wait_for_metric_at(address, "oncewire_connect_calls_limit 5").await;
+    let _callers = handler.occupy(address, &[HUB], 5).await;
+    let _waiter = send(address, &upgrade(address, HUB, "last")).await;
+    wait_for_waiting(address, 1).await;
+    handler.expect(5).await;
+}
+
+/// The hanging calls never end, and their users come back, so the test would not end if they kept their turns.
+#[tokio::test]
+async fn healthy_clients_get_in_while_the_calls_of_150_users_hang() {
+    let handler = Handler::start("").await;
+    let (gateway, _file) = GatewayProcess::with_settings(&handler.section("'connect'")).await;
+    let address = gateway.address;
+    for round in 1..=3 {
+        let mut hanging = Vec::new();
+        for number in 0..150 {
+            let request = upgrade(address, HUB, &format!("hanging{number}"));
+            hanging.push(send(address, &request).await);
+        }
+        let is_hanging = |user: &&String| user.starts_with("hanging");
+        let hanging_calls = || handler.calls.lock().iter().filter(is_hanging).count();
+        wait_until(async || hanging_calls() >= 150 * (round - 1) + CALLS_MAX / 2).await;
+        for number in 0..103 {
+            let request = upgrade(address, HUB, &format!("healthy-{number}"));
+            expect_status(&mut send(address, &request).await, 101).await;
+        }
+        wait_until(async || hanging_calls() == 150 * round).await;
+    }
 }

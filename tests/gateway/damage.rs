@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use futures_util::future::join_all;
 use oncewire::engine::format_time;
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 use oncewire_soak::Request;
 use oncewire_soak::damage::{Campaign, CommandOutput, Frame, Injury, Outcome, Place, Site};
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use futures_util::{StreamExt, stream};
-use oncewire_protocol::log::REVOCATIONS_PER_PAGE;
+use oncewire_core::log::REVOCATIONS_PER_PAGE;
 use oncewire_soak::Request;
 use oncewire_soak::damage::Site;
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use futures_util::future::join_all;
 use oncewire::demo::{BODY_BYTES_MAX, QUEUES_MAX};
 use oncewire::engine::Action;
-use oncewire_protocol::log::{SubscriptionSettings, SubscriptionStart};
+use oncewire_core::log::{SubscriptionSettings, SubscriptionStart};
 use oncewire_protocol::wire::{HubName, SubscriptionName};
 use serde_json::{Value, json};
 
@@ -164,6 +164,31 @@ async fn the_page_is_revalidated_and_sent_only_if_it_has_changed() {
 }
 
 #[tokio::test]
+async fn the_small_hub_shows_an_outbox_that_fills_until_its_session_ends() {
+    let gateway = gateway().await;
+    let ask = post(
+        &gateway,
+        "/demo/negotiate",
+        r#"{"user":"ann","small":true}"#,
+    );
+    let negotiated = ask.send().await.json();
+    assert_eq!(negotiated["outboxMessagesMax"], 100);
+    assert_eq!(negotiated["retentionSeconds"], 3);
+    let connector = gateway.connector().hub(negotiated["hub"].as_str().unwrap());
+    let mut publisher = connector.clone().session(RELIABLE, &Token::user("p")).await;
+    let reader = connector
+        .session(RELIABLE, &Token::user("r").group("g"))
+        .await;
+    let path = format!("/demo/outbox?session={}", reader.identity().connection_id);
+    let level = async || get(&gateway, &path).send().await.json()["messages"].clone();
+    for ack_id in 1..=101 {
+        assert_eq!(level().await, ack_id - 1);
+        publisher.request_ok(publish("g", ack_id, "x")).await;
+    }
+    wait_until(async || level().await.is_null()).await;
+}
+
+#[tokio::test]
 async fn a_negotiated_url_opens_a_session_only_in_the_demo_hub() {
     let gateway = gateway().await;
     for host in [
@@ -183,7 +208,7 @@ async fn a_negotiated_url_opens_a_session_only_in_the_demo_hub() {
             (&negotiated["hub"], &negotiated["userId"]),
             (&json!(DEMO_HUB), &json!("ann & bob"))
         );
-        assert_eq!(negotiated.as_object().unwrap().len(), 3);
+        assert_eq!(negotiated.as_object().unwrap().len(), 5);
         let url = negotiated["url"].as_str().unwrap();
         let (base, token) = url.split_once("?access_token=").unwrap();
         assert_eq!(base, format!("ws://{host}/client/hubs/demo"));

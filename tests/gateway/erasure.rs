@@ -17,8 +17,8 @@ use futures_util::future::join_all;
 use oncewire::config::{Config, Durability};
 use oncewire::engine::{Action, Engine, EngineOptions, HubRetention};
 use oncewire::store::EmbeddedStore;
+use oncewire_core::log::{Audience, BootId, Selection, Sent};
 use oncewire_harness::nats::Nats;
-use oncewire_protocol::log::{Audience, BootId, Selection, Sent};
 use oncewire_protocol::wire::{GroupName, HubName, Metadata, Payload};
 use oncewire_soak::Request;
 use serde_json::{Value, json};
@@ -713,6 +713,7 @@ async fn a_closed_hub_is_opened_only_if_it_has_something_to_erase() {
             ttl_seconds: 0,
             payload: Payload::text(text.into()).unwrap(),
             metadata: Metadata::default(),
+            is_latest: false,
         });
         hub.execute(send, None).await.unwrap();
     }

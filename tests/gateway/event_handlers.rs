@@ -1,12 +1,16 @@
 //! What an event handler sees of the gateway and its clients, and which users it may name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -105,5 +109,75 @@ async fn connection_ids_do_not_show_who_shares_an_address() {
     for start in [0, 8, 16, 24] {
         let parts: BTreeSet<_> = ids.iter().map(|id| &id[start..start + 8]).collect();
         assert_eq!(parts.len(), ids.len(), "{ids:?}");
+    }
+}
+
+/// Starts a gateway process with one handler, which has these `keys`.
+async fn process_with_handler(handler: Router, keys: &str) -> (GatewayProcess, NamedTempFile) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, handler).into_future());
+    let settings = format!(
+        "[[event_handlers]]\nurl_template = 'http://{address}/'\nabuse_protection = false\n{keys}"
+    );
+    GatewayProcess::with_settings(&settings).await
+}
+
+#[tokio::test]
+async fn notifications_are_sent_again_after_429_but_not_before_retry_after() {
+    const SESSIONS: usize = 20;
+    const RETRY_AFTER: Duration = Duration::from_secs(3);
+    let attempts = Arc::new(Mutex::new(BTreeMap::<_, Vec<Instant>>::new()));
+    let seen = Arc::clone(&attempts);
+    let throttle = async move |headers: HeaderMap, _body: String| {
+        let key = ["ce-connectionid", "ce-eventname"].map(|name| headers[name].clone());
+        let mut seen = seen.lock();
+        let times = seen.entry(key).or_default();
+        times.push(Instant::now());
+        let status = match times.len() {
+            1 => StatusCode::TOO_MANY_REQUESTS,
+            _ => StatusCode::OK,
+        };
+        (status, [("retry-after", RETRY_AFTER.as_secs())])
+    };
+    let keys =
+        "system_events = ['connected', 'disconnected']\ngroup_presence_events = ['joined', 'left']";
+    let (gateway, _file) = process_with_handler(Router::new().fallback(throttle), keys).await;
+    for number in 0..SESSIONS {
+        let token = Token::user(&format!("user{number}")).group("room");
+        let connector = Connector::new(gateway.address);
+        connector.session(RELIABLE, &token).await.close(1000).await;
+    }
+    wait_until(async || {
+        let attempts = attempts.lock();
+        attempts.values().filter(|times| times.len() == 2).count() == 4 * SESSIONS
+    })
+    .await;
+    // A slow machine only makes the pauses longer.
+    for (key, times) in attempts.lock().iter() {
+        assert!(times[1] - times[0] >= RETRY_AFTER, "{key:?}");
+    }
+}
+
+#[tokio::test]
+async fn metadata_that_cannot_be_a_header_gets_bad_request_in_events_and_invocations() {
+    let handler = Router::new().fallback(async |_body: String| StatusCode::NO_CONTENT);
+    let (gateway, _file) = process_with_handler(handler, "user_event_pattern = '*'").await;
+    let mut socket = gateway.reliable("ann").await.unwrap();
+    let refused =
+        ["a\nb", "a\r", "\0", "\u{1b}[0m", "\u{7f}"].map(|value| (value, json!("BadRequest")));
+    let accepted = ["", "a b\tc"].map(|value| (value, Value::Null));
+    for (id, (value, error)) in (1_u64..).zip(refused.into_iter().chain(accepted)) {
+        let event = json!({"type": "event", "ackId": id});
+        let invoke = json!({"type": "invoke", "invocationId": id.to_string(), "target": "event"});
+        for mut request in [event, invoke] {
+            request["event"] = json!("note");
+            request["dataType"] = json!("text");
+            request["data"] = json!("hi");
+            request["metadata"] = json!({"title": value});
+            socket.send(request).await;
+            let response = socket.read().await;
+            assert_eq!(response["error"]["name"], error, "{value:?}: {response}");
+        }
     }
 }

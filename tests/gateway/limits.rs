@@ -437,3 +437,33 @@ async fn json_nesting_is_limited_to_what_subscribers_can_parse() {
     socket.send_text(&nested(400_000)).await;
     socket.expect_close(1007).await;
 }
+
+#[tokio::test]
+async fn at_sockets_max_new_clients_are_refused_but_resumes_and_the_health_check_work() {
+    const SOCKETS_MAX: usize = 256;
+    rlimit::increase_nofile_limit(u64::MAX).unwrap();
+    let settings = format!("sockets_max = {SOCKETS_MAX}");
+    let (gateway, _file) = GatewayProcess::with_settings(&settings).await;
+    let mut sockets = Vec::new();
+    while let Some(socket) = gateway.reliable(&format!("user{}", sockets.len())).await {
+        sockets.push(socket);
+        assert!(sockets.len() < SOCKETS_MAX);
+    }
+    assert!(sockets.len() > SOCKETS_MAX * 3 / 4, "{}", sockets.len());
+
+    // Connections that never send a request count too, so most of these are closed.
+    let mut silent = tokio::task::JoinSet::new();
+    for _ in 0..SOCKETS_MAX {
+        let stream = TcpStream::connect(gateway.address).await.unwrap();
+        silent.spawn(async move { stream.peek(&mut [0]).await });
+    }
+    while sockets.len() + silent.len() > SOCKETS_MAX {
+        with_timeout(silent.join_next()).await;
+    }
+
+    let health = HttpRequest::new(gateway.address, "GET", "/api/health");
+    assert_eq!(health.send().await.status, 200);
+    let connector = Connector::new(gateway.address).offer(RELIABLE);
+    let mut resumed = connector.resume(&sockets[0].identity()).await;
+    resumed.drain().await;
+}

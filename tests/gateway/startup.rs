@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use oncewire::store::{Log, MemoryStore, Store, StoreError, StoreErrorCause};
-use oncewire_protocol::log::FailureCertainty;
+use oncewire_core::log::FailureCertainty;
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 use tokio::sync::watch;

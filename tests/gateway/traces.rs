@@ -3,8 +3,8 @@
 use std::time::UNIX_EPOCH;
 
 use data_encoding::HEXLOWER;
-use oncewire_protocol::hub::OBSERVED_RECEIVERS_MAX;
-use oncewire_protocol::session::OBSERVED_DELIVERIES_MAX;
+use oncewire_core::hub::OBSERVED_RECEIVERS_MAX;
+use oncewire_core::session::OBSERVED_DELIVERIES_MAX;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use prost::Message as _;

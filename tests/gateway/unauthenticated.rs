@@ -359,6 +359,26 @@ async fn an_http_connection_is_closed_after_its_keep_alive_timeout() {
     wait_for_close(&mut stream).await;
 }
 
+/// Python's clients send the body after the head. They would send their next request into the closed connection.
+#[tokio::test]
+async fn a_refusal_before_the_body_announces_the_end_of_the_connection() {
+    let gateway = Gateway::start().await;
+    let path = format!("/api/hubs/{HUB}/:send");
+    let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
+    let head = format!("POST {path} HTTP/1.1\r\nhost: a\r\ncontent-length: 1\r\n\r\n");
+    let response = request_on(&mut stream, &head).await;
+    assert!(response.starts_with("HTTP/1.1 401 "), "{response}");
+    assert!(response.contains("connection: close\r\n"), "{response}");
+
+    for (body, status) in [("1", 202), ("{", 400)] {
+        let request = signed_at(gateway.address(), "POST", &path).keep_alive();
+        let request = request.header("content-type", "application/json");
+        let response = request.body(body).send().await;
+        assert_eq!(response.status, status);
+        assert!(!response.has_header("connection"));
+    }
+}
+
 #[tokio::test]
 async fn connections_per_address_are_limited_except_for_a_trusted_proxy() {
     for (trusted, may_more) in [

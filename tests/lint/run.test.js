@@ -6,7 +6,7 @@ import os from "node:os";
 import path from "node:path";
 import { test } from "node:test";
 
-import { repositoryFile } from "../support/js/processes.js";
+import { repositoryFile } from "../tools/js/processes.js";
 
 const COPIED = [
   ".gitignore",

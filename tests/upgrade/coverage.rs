@@ -1,7 +1,7 @@
 //! Decodes the releases' files, to prove that they have every kind of record, checkpoint part and state, apart from the
 //! listed exceptions.
 //!
-//! For those, only the bytes in `protocol/tests/fixtures` are kept. Something new is an
+//! For those, only the bytes in `core/tests/fixtures` are kept. Something new is an
 //! exception too, until the files of the next release have it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use data_encoding::HEXLOWER;
 use futures_util::{StreamExt, TryStreamExt};
 use oncewire::gateway::nats_settings;
 use oncewire::store::{LogReader, NatsStore, OfflineStore, Store};
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     AckRecord, Body, CheckpointKey, ChunkCheckpoint, ClusterRecord, CommandRecord,
     DefinitionsCheckpoint, HeldPage, HistoryRecord, HubCheckpoint, MessageCheckpoint,
     MessageRecord, Offset, Record, RequestKind, RequestPage, SessionRecord, SubscriptionRecord,
@@ -28,6 +28,8 @@ const ABSENT_KINDS: &[&str] = &[
     "Heartbeat",
     // Only a hub from before directory 13 and layout 9 gets it, and each story begins with an empty store.
     "Upgraded",
+    // Only a gateway whose memory for history is full writes it.
+    "HistoryCut",
 ];
 /// The kinds that only a cluster writes or keeps. On disk, the erasure that follows `Emptied` trims it from the log.
 const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Resigned", "Emptied"];
@@ -87,6 +89,7 @@ kinds!(RECORD_KINDS, record_kind, Body, {
     "Report" => Body::Ack(AckRecord::Report(_)),
     "RetrySuppressed" => Body::Ack(AckRecord::RetrySuppressed { .. }),
     "HistoryDeleted" => Body::History(HistoryRecord::HistoryDeleted(_)),
+    "HistoryCut" => Body::History(HistoryRecord::HistoryCut(_)),
     "LogStart" => Body::History(HistoryRecord::LogStart(_)),
     "Changed" => Body::Subscription(SubscriptionRecord::Changed(_)),
     "Worker" => Body::Subscription(SubscriptionRecord::Worker(_)),
@@ -254,7 +257,7 @@ fn listed_fields(backend: Backend) -> BTreeSet<String> {
 #[test]
 fn the_byte_fixtures_have_every_kind_of_record() {
     let mut kinds = BTreeSet::new();
-    for line in include_str!("../../protocol/tests/fixtures/records.txt").lines() {
+    for line in include_str!("../../core/tests/fixtures/records.txt").lines() {
         let (_, hex) = line.split_once(' ').unwrap();
         let record = Record::decode(&HEXLOWER.decode(hex.as_bytes()).unwrap()).unwrap();
         kinds.insert(record_kind(&record.body));

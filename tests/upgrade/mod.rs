@@ -20,6 +20,7 @@
 //! | ida, joe | a tombstone, and a session that has asked for one |
 //! | una | a named client, an overtaken publish, and a send that history has not kept |
 //! | sue | a suspended session that a filter has added to a group |
+//! | hilda, max | what needs records of version 2: see `second_version.rs` |
 
 mod application;
 mod coverage;
@@ -29,6 +30,7 @@ mod killed;
 mod prelude;
 mod reader;
 mod release;
+mod second_version;
 mod storage;
 mod writer;
 

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::application::*;
 use super::handler::{CUSTOM_SUBPROTOCOL, Handler, STATE};
 use super::release::HubNotes;
+use super::second_version;
 use crate::support::*;
 
 pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler) {
@@ -34,6 +35,7 @@ pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler
     use_renewed_state(application, notes, handler).await;
     regain_taken_group(application, notes).await;
     continue_lines(application, notes).await;
+    second_version::read(application, notes).await;
 
     let audit = application.get("audit").await;
     assert_eq!(audit["balanced"], true);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use oncewire::store::{DIRECTORY_VERSION, NATS_LAYOUT_VERSION};
-use oncewire_protocol::log::RECORD_VERSION;
+use oncewire_core::log::RECORD_VERSION;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -74,8 +74,12 @@ impl Release {
         let mut names = listed_releases();
         names.dedup();
         assert_eq!(
-            names[..2],
-            ["directory-12-layout-8", "directory-13-layout-9"]
+            names[..3],
+            [
+                "directory-12-layout-8",
+                "directory-13-layout-9",
+                "directory-13-layout-9-records-2"
+            ]
         );
         names.iter().map(|name| Self::named(name)).collect()
     }

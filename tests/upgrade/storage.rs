@@ -90,6 +90,8 @@ impl Storage {
     pub fn restore(&self, backup: &Path, now_seconds: i64) {
         let mut command = self.log_command("restore");
         command.env("ONCEWIRE_TEST_CLOCK_SECONDS", now_seconds.to_string());
+        // By the real clock of NATS, the backup's messages expired long ago.
+        command.env("ONCEWIRE_TEST_NATS_CLOCK_SECONDS", now_seconds.to_string());
         expect_success(command.args(["--create", "--from"]).arg(backup));
     }
 

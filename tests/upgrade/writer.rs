@@ -9,7 +9,7 @@ use super::application::*;
 use super::handler::{CUSTOM_SUBPROTOCOL, Handler};
 use super::release::{HubNotes, Notes, Release};
 use super::storage::{Backend, Storage};
-use super::{CHECKPOINTED, HUBS, emptied, prelude};
+use super::{CHECKPOINTED, HUBS, emptied, prelude, second_version};
 use crate::cluster::nodes::Node;
 use crate::support::*;
 
@@ -115,6 +115,7 @@ impl Story {
         let token = Token::bare().named("eve").group("renewed");
         self.application.renew(&self.notes, "eve", token).await;
         self.age_ack_ids().await;
+        second_version::write(&self.application, &mut self.notes).await;
 
         let token = Token::user("will").role("oncewire.subscribe");
         let token = token.claim("iat", json!(self.application.started_at));

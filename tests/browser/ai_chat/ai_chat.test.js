@@ -7,10 +7,10 @@ import { test } from "node:test";
 import { isDeepStrictEqual, promisify } from "node:util";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { publishMalformed } from "../../support/js/malformed.js";
-import { page } from "../../support/js/pages.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { sleep, until } from "../../support/js/waiting.js";
+import { publishMalformed } from "../../tools/js/malformed.js";
+import { page } from "../../tools/js/pages.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { sleep, until } from "../../tools/js/waiting.js";
 import { Example } from "./example.js";
 import { LONG_ANSWER_TOKENS, Model } from "./model.js";
 

@@ -3,7 +3,7 @@ import { once } from "node:events";
 import http from "node:http";
 import { json } from "node:stream/consumers";
 
-import { sleep } from "../../support/js/waiting.js";
+import { sleep } from "../../tools/js/waiting.js";
 
 export const LONG_ANSWER_TOKENS = 3000;
 

@@ -1,7 +1,7 @@
 /** Takes the pictures of the AI chat for its README and the tutorial: `node ai_chat/picture.js`. */
 import { writeFile } from "node:fs/promises";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { Example } from "./example.js";
 
 const VIEW = { viewport: { width: 1000, height: 620 }, deviceScaleFactor: 2 };

@@ -6,9 +6,9 @@ import assert from "node:assert/strict";
 import { randomInt } from "node:crypto";
 import { fileURLToPath } from "node:url";
 
-import { Deployment } from "../../support/js/deployment.js";
-import { startCommand } from "../../support/js/processes.js";
-import { sleep, until } from "../../support/js/waiting.js";
+import { Deployment } from "../../tools/js/deployment.js";
+import { startCommand } from "../../tools/js/processes.js";
+import { sleep, until } from "../../tools/js/waiting.js";
 import { groupOf, GROUPS } from "./answers.js";
 import { call, SUBSCRIPTION } from "./connections.js";
 import {

@@ -3,13 +3,13 @@ import assert from "node:assert/strict";
 import { createHmac, randomInt, randomUUID } from "node:crypto";
 import { createRequire } from "node:module";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { sleep } from "../../support/js/waiting.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { sleep } from "../../tools/js/waiting.js";
 
-const WebSocket = createRequire(
-  repositoryFile("tests/support/js/package.json"),
-)("ws");
+const WebSocket = createRequire(repositoryFile("tests/tools/js/package.json"))(
+  "ws",
+);
 
 export const SUBSCRIPTION = "jobs";
 const RETRY_MS = 100;

@@ -7,9 +7,9 @@ import os from "node:os";
 import path from "node:path";
 import { json } from "node:stream/consumers";
 
-import { startCommand } from "../../support/js/processes.js";
-import { VERSIONS } from "../../support/js/versions.js";
-import { until } from "../../support/js/waiting.js";
+import { startCommand } from "../../tools/js/processes.js";
+import { VERSIONS } from "../../tools/js/versions.js";
+import { until } from "../../tools/js/waiting.js";
 import { chromiumPath, FLAGS } from "../support/browser.js";
 import { GROUPS, Transcript } from "./answers.js";
 import { clientUrl, Session } from "./connections.js";

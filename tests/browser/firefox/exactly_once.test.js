@@ -6,12 +6,12 @@ import { createRequire } from "node:module";
 import { test } from "node:test";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { clientUrl } from "../../support/js/client.js";
-import { ACCESS_KEY, Gateway } from "../../support/js/gateway.js";
-import { Link } from "../../support/js/link.js";
-import { freePort } from "../../support/js/ports.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+import { clientUrl } from "../../tools/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../tools/js/gateway.js";
+import { Link } from "../../tools/js/link.js";
+import { freePort } from "../../tools/js/ports.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { Firefox } from "../support/firefox.js";
 
 const CONFIG = `

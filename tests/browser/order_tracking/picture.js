@@ -1,8 +1,8 @@
 /** Takes the picture of the shop for the README and the tutorial: `node order_tracking/picture.js`. */
 import { writeFile } from "node:fs/promises";
 
-import { repositoryFile } from "../../support/js/processes.js";
-import { sleep, until } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { sleep, until } from "../../tools/js/waiting.js";
 import { Shop } from "./shop.js";
 
 const VIEW = { viewport: { width: 1100, height: 680 }, deviceScaleFactor: 2 };

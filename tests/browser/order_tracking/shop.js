@@ -4,8 +4,8 @@ import { createRequire } from "node:module";
 import path from "node:path";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { PATIENCE_MS, until } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { PATIENCE_MS, until } from "../../tools/js/waiting.js";
 import { RunningExample } from "../support/example.js";
 import { Link } from "./link.js";
 

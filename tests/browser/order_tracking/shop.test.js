@@ -3,9 +3,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 
-import { publishMalformed } from "../../support/js/malformed.js";
-import { page } from "../../support/js/pages.js";
-import { sleep, until } from "../../support/js/waiting.js";
+import { publishMalformed } from "../../tools/js/malformed.js";
+import { page } from "../../tools/js/pages.js";
+import { sleep, until } from "../../tools/js/waiting.js";
 import { Shop } from "./shop.js";
 
 const COMMAND = page("docs/tutorials/order-tracking.md").block("sh");

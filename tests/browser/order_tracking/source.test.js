@@ -5,8 +5,8 @@ import { readFileSync } from "node:fs";
 import path from "node:path";
 import { test } from "node:test";
 
-import { page } from "../../support/js/pages.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { page } from "../../tools/js/pages.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 const FOLDER = repositoryFile("examples/order-tracking");
 const MARKUP = /^app\/(layout\.jsx|map\.jsx|markup\.jsx|style\.css)$/;

@@ -6,6 +6,7 @@ import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import {
   OncewireProvider,
   useConnection,
+  useGroup,
   useLatest,
   useMessages,
   usePresence,
@@ -24,14 +25,28 @@ Object.assign(globalThis, {
   commits: [],
   finished: [],
   notices: [],
+  calls: [],
+  running: [],
   textOf,
   flushSync,
 });
+
+/** Records a callback of `useGroup`. While `holdsCalls` is true, the test ends each call through `running`. */
+function record(call) {
+  calls.push(call);
+  if (!globalThis.holdsCalls) return;
+  return new Promise((resolve, reject) => running.push({ resolve, reject }));
+}
 
 const HOOKS = {
   connection: useConnection,
   messages: (group, options) =>
     useMessages(group, { fetchHistory, ...options }),
+  group: (group) =>
+    useGroup(group, {
+      onMessage: ({ data }) => record(data.json),
+      onResync: () => record(`resync ${group}`),
+    }),
   latest: useLatest,
   stream: useStream,
   presence: usePresence,

@@ -9,12 +9,12 @@ import { after, test } from "node:test";
 import axe from "axe-core";
 import { chromium } from "playwright-core";
 
-import { repositoryFile } from "../../support/js/processes.js";
-import { PATIENCE_MS } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { PATIENCE_MS } from "../../tools/js/waiting.js";
 import { chromiumPath, FLAGS } from "../support/browser.js";
 import { SEARCHES } from "./searches.js";
 
-const express = createRequire(repositoryFile("tests/support/js/"))("express");
+const express = createRequire(repositoryFile("tests/tools/js/"))("express");
 
 const TARGET = process.env.CARGO_TARGET_DIR ?? repositoryFile("target");
 const SITE = path.resolve(TARGET, "site");

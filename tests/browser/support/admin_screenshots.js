@@ -11,8 +11,8 @@ import {
   HOSTILE,
   publish,
 } from "../../operations/support/admin.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { sleep } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { sleep } from "../../tools/js/waiting.js";
 import { Browser } from "./browser.js";
 
 const [folder] = process.argv.slice(2);
@@ -121,9 +121,10 @@ test("pictures of the admin page", async (t) => {
   ]);
   await page.getByRole("link", { name: "lobby" }).first().click();
   await pictures("connections", "text=mallory");
-  await page.getByRole("button", { name: "mallory" }).click();
+  await page.getByRole("link", { name: "mallory" }).click();
+  await pictures("connection", "dialog .chips");
   await page.getByText("Close connection…").click();
-  await pictures("closing", "dialog .chips");
+  await pictures("closing", "dialog .solid[aria-disabled=false]");
   await page.goto(`${gateways[0].admin}/admin/#/ended-sessions`);
   await page.waitForSelector("td.reason");
   await browser.context.setOffline(true);

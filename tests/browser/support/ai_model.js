@@ -2,7 +2,7 @@
 import { createRequire } from "node:module";
 import { pathToFileURL } from "node:url";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 const FOLDERS = { 6: "clients/typescript", 7: "tests/browser/react" };
 

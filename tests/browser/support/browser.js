@@ -6,7 +6,7 @@ import { existsSync } from "node:fs";
 
 import { chromium } from "playwright-core";
 
-import { PATIENCE_MS } from "../../support/js/waiting.js";
+import { PATIENCE_MS } from "../../tools/js/waiting.js";
 
 export const FLAGS = [
   "--no-sandbox",

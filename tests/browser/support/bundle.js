@@ -5,7 +5,7 @@ import { createRequire } from "node:module";
 import path from "node:path";
 import { pathToFileURL } from "node:url";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 const webDemo = repositoryFile("web-demo");
 const vite = createRequire(path.join(webDemo, "package.json")).resolve("vite");

@@ -1,7 +1,7 @@
 /** Operates the demo's chat in a Playwright page. */
 import assert from "node:assert/strict";
 
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 import { importModule } from "./bundle.js";
 
 const { ANSWER } = await importModule("chat/answer_bot.ts");

@@ -1,5 +1,5 @@
 /** A page on the gateway's origin that loads only the TypeScript client. */
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 /** Opens the page at `origin`. In it, `openClient(name, options)` makes a client of the demo's hub, with a `sessionStore`. */
 export async function openClientPage(browser, origin) {

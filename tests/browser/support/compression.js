@@ -3,13 +3,13 @@ import { once } from "node:events";
 import { createServer } from "node:http";
 import { createRequire } from "node:module";
 
-import { assertExactlyOnceWithCompression } from "../../support/js/compression.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { assertExactlyOnceWithCompression } from "../../tools/js/compression.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 const PAGE = `
 import { WebPubSubClient } from "@azure/web-pubsub-client";
 import { OncewireClient } from "../../clients/typescript/dist/browser.js";
-import { startAzure, startOurs } from "../support/js/members.js";
+import { startAzure, startOurs } from "../tools/js/members.js";
 
 globalThis.starts = {
   "our client": (options) => startOurs(OncewireClient, options),

@@ -5,13 +5,13 @@ import path from "node:path";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { page as docsPage } from "../../support/js/pages.js";
-import { freePort } from "../../support/js/ports.js";
-import { startCommand } from "../../support/js/processes.js";
-import { ProxyProcess } from "../../support/js/proxy.js";
-import { fetchRest } from "../../support/js/service.js";
-import { until, within } from "../../support/js/waiting.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { page as docsPage } from "../../tools/js/pages.js";
+import { freePort } from "../../tools/js/ports.js";
+import { startCommand } from "../../tools/js/processes.js";
+import { ProxyProcess } from "../../tools/js/proxy.js";
+import { fetchRest } from "../../tools/js/service.js";
+import { until, within } from "../../tools/js/waiting.js";
 import { Browser } from "./browser.js";
 import { applicationFolder, bundleFiles } from "./react.js";
 

@@ -9,10 +9,10 @@ import readline from "node:readline";
 
 import { chromium } from "playwright-core";
 
-import { GatewayLog } from "../../support/js/gateway_log.js";
-import { freePort } from "../../support/js/ports.js";
-import { binary, repositoryFile } from "../../support/js/processes.js";
-import { PATIENCE_MS, until, within } from "../../support/js/waiting.js";
+import { GatewayLog } from "../../tools/js/gateway_log.js";
+import { freePort } from "../../tools/js/ports.js";
+import { binary, repositoryFile } from "../../tools/js/processes.js";
+import { PATIENCE_MS, until, within } from "../../tools/js/waiting.js";
 import { chromiumPath, FLAGS } from "./browser.js";
 
 /** True for Chromium's report of a failed socket, or of a failed probe, which the client sends after several of those. */

@@ -7,7 +7,7 @@ import { existsSync } from "node:fs";
 
 import { launch } from "puppeteer-core";
 
-import { PATIENCE_MS } from "../../support/js/waiting.js";
+import { PATIENCE_MS } from "../../tools/js/waiting.js";
 
 /**
  * Neither these nor Puppeteer's own preferences touch `network.websocket`. So Firefox delays a socket after a failed

@@ -5,14 +5,14 @@ import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { Link } from "../../support/js/link.js";
-import { page as docsPage } from "../../support/js/pages.js";
-import { freePort } from "../../support/js/ports.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { Reader } from "../../support/js/reader.js";
-import { fetchRest } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { Link } from "../../tools/js/link.js";
+import { page as docsPage } from "../../tools/js/pages.js";
+import { freePort } from "../../tools/js/ports.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { Reader } from "../../tools/js/reader.js";
+import { fetchRest } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { provideNpm } from "./react.js";
 
 const GROUP = "room.lobby";
@@ -114,7 +114,8 @@ async function servePage(t) {
 function readEvents({ url, token }) {
   globalThis.seen = [];
   const source = new EventSource(`${url}?access_token=${token}`);
-  source.addEventListener("open", () => seen.push("open"), { once: true });
+  // The browser's own event `open` comes with the headers, before the stream has an id to continue from.
+  source.addEventListener("start", () => seen.push("open"), { once: true });
   source.addEventListener("gap", () => seen.push("gap"));
   source.addEventListener("message", ({ data }) =>
     seen.push(JSON.parse(data).data),

@@ -8,10 +8,10 @@ import os from "node:os";
 import path from "node:path";
 import tls from "node:tls";
 
-import { GatewayLog } from "../../support/js/gateway_log.js";
-import { freePort } from "../../support/js/ports.js";
-import { start } from "../../support/js/processes.js";
-import { until, within } from "../../support/js/waiting.js";
+import { GatewayLog } from "../../tools/js/gateway_log.js";
+import { freePort } from "../../tools/js/ports.js";
+import { start } from "../../tools/js/processes.js";
+import { until, within } from "../../tools/js/waiting.js";
 
 export class DevGateway {
   /** Starts it on free ports of loopback, to be stopped after test `t`, which fails if its `log` has a fault. */

@@ -3,7 +3,7 @@
  */
 import assert from "node:assert/strict";
 
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 
 export const PUBLISHERS = ["P1", "P2"];
 export const SUBSCRIBERS = ["S1", "S2"];
@@ -12,7 +12,6 @@ export class LabPage {
   /** Opens the lab at `origin`, in a group of the test's choice. */
   static async open(browser, origin, group) {
     const page = await browser.page();
-    // A reload keeps the tab's group.
     await page.addInitScript(
       (name) => sessionStorage.setItem("oncewire/lab-group", name),
       group,
@@ -38,7 +37,7 @@ export class LabPage {
     );
   }
 
-  /** `lost`, `duplicated`, `out-of-order` or `delivered`, of both subscribers. */
+  /** `missed`, `lost`, `duplicated`, `out-of-order` or `delivered`, of all subscribers. */
   total(name) {
     return this.#value(`[data-total="${name}"]`);
   }
@@ -84,7 +83,7 @@ export class LabPage {
   }
 
   async press(button) {
-    await this.page.click(`#fault-${button}:not([disabled])`);
+    await this.page.click(`#fault-${button}:not([aria-disabled="true"])`);
   }
 
   /** Presses a step of the tour, and returns how it ended. */
@@ -130,13 +129,21 @@ export class LabPage {
     });
   }
 
-  /** Asserts that the page reports no delivery errors. */
-  async assertSpotless() {
+  /** Asserts that the page reports no delivery errors, except `missed` messages of S1, which had a notice. */
+  async assertSpotless(missed = 0) {
     for (const name of ["lost", "duplicated", "out-of-order"]) {
       assert.equal(await this.total(name), 0, `${name}: ${await this.story()}`);
     }
-    for (const name of SUBSCRIBERS)
-      assert.equal(await this.counter(name, "gaps"), 0, `gaps at ${name}`);
+    assert.equal(await this.total("missed"), missed, await this.story());
+    assert.equal(await this.counter("S1", "missed"), missed);
+  }
+
+  /** The number of messages that only S2 has received. Call `settle` first. */
+  async shortfall() {
+    const [first, second] = await Promise.all(
+      SUBSCRIBERS.map((name) => this.counter(name, "delivered")),
+    );
+    return second - first;
   }
 
   /** Runs the comparison of the retry guard, and asserts that only the hub without it delivers an order twice. */

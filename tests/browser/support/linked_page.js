@@ -4,8 +4,8 @@ import { once } from "node:events";
 import { readFile } from "node:fs/promises";
 import http from "node:http";
 
-import { repositoryFile } from "../../support/js/processes.js";
-import { within } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { within } from "../../tools/js/waiting.js";
 
 const ROLES = ["webpubsub.sendToGroup"];
 

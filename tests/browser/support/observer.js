@@ -4,8 +4,8 @@
 import assert from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 
-import { startCommand } from "../../support/js/processes.js";
-import { until, within } from "../../support/js/waiting.js";
+import { startCommand } from "../../tools/js/processes.js";
+import { until, within } from "../../tools/js/waiting.js";
 
 export class Observer {
   /** Joins `group` at `gateway`; it ends before the gateway is stopped. */

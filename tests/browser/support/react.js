@@ -8,10 +8,10 @@ import path from "node:path";
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
 import { installClient } from "../../../clients/typescript/test/support/install.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { fetchRest, serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { fetchRest, serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "./browser.js";
 
 export const ROOM = "room.1";
@@ -111,13 +111,16 @@ export class Scene {
   /** The UI chunks with which `/api/sdk` answers the SDK's own transport. */
   sdkChunks = [];
 
-  static async start(t, { aiVersion = 7, isStored = false, protocol } = {}) {
+  static async start(
+    t,
+    { aiVersion = 7, isStored = false, protocol, toml = CONFIG } = {},
+  ) {
     const scene = new Scene();
     const guests = [];
     t.after(() => Promise.all(guests.map((leave) => leave())));
     if (!bundles.has(aiVersion))
       bundles.set(aiVersion, await bundlePage(t, aiVersion));
-    scene.gateway = await Gateway.start(t, { toml: CONFIG, disk: true });
+    scene.gateway = await Gateway.start(t, { toml, disk: true });
     await scene.rest("PUT", "subscriptions/answers", {
       groups: ["questions"],
       ackWaitSeconds: 600,

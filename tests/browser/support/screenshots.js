@@ -6,8 +6,8 @@
  */
 import { mkdir, writeFile } from "node:fs/promises";
 
-import { repositoryFile } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "./browser.js";
 import { enter, say, words } from "./chat_page.js";
 import { DevGateway } from "./gateway.js";
@@ -109,9 +109,14 @@ async function labStates(browser, gateway, size) {
   await lab.press("reload");
   await lab.page.locator(".reload:not([hidden])").scrollIntoViewIfNeeded();
   await take("6-reloaded");
+  await lab.press("overflow");
+  await lab.page.waitForSelector('#limits-plain[data-state="bad"]');
+  await lab.judged();
+  await lab.page.locator(".limits").evaluate((panel) => panel.scrollIntoView());
+  await take("7-overflowed");
   await lab.page.click(".how summary");
   await lab.page.locator("footer").scrollIntoViewIfNeeded();
-  await take("7-details");
+  await take("8-details");
   await lab.page.close();
 }
 

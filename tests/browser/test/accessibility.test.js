@@ -4,7 +4,7 @@ import { test } from "node:test";
 
 import axe from "axe-core";
 
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 
@@ -18,7 +18,7 @@ async function show(page, gateway, view) {
   await page.goto(`${gateway.origin}/#${view}`);
   if (view === "lab") {
     await page.waitForSelector('.lab[data-ready="true"]');
-    await page.click("#fault-cut:not([disabled])");
+    await page.click('#fault-cut[aria-disabled="false"]');
     await page.waitForSelector('.story-box[data-state="good"]');
     await page.click("#fault-reload");
     await page.waitForSelector(".reload:not([hidden])");

@@ -19,18 +19,19 @@ import {
   createWithPages,
   subscriptionCommand,
 } from "../../operations/support/subscriptions.js";
-import { clientUrl } from "../../support/js/client.js";
-import { JsonClient, refusal } from "../../support/js/json_client.js";
-import { fetchRest } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { clientUrl } from "../../tools/js/client.js";
+import { JsonClient, refusal } from "../../tools/js/json_client.js";
+import { fetchRest } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
+import {
+  click,
+  expectRows,
+  follow,
+  openAdmin,
+  signIn,
+} from "../support/admin_page.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
-
-async function signIn(page, key) {
-  await page.waitForSelector("#key:focus");
-  await page.keyboard.insertText(key);
-  await page.keyboard.press("Enter");
-}
 
 /** Presses Tab until the focus is on this text. */
 async function tabTo(page, text) {
@@ -45,7 +46,9 @@ async function tabTo(page, text) {
 }
 
 async function choose(page, text) {
+  await page.getByText(text, { exact: true }).first().waitFor();
   await tabTo(page, text);
+  await page.waitForSelector(":focus:not([aria-disabled=true])");
   await page.keyboard.press("Enter");
 }
 
@@ -135,7 +138,7 @@ test("a connection that answers no ping is silent, and shows when it connected a
   // For the same reason, the page gets that response for as long as it needs.
   const details = `**/connections/${kiosk.id}`;
   await page.route(details, (route) => route.fulfill({ json: silent }));
-  await page.locator("tr", { hasText: kiosk.id }).getByRole("button").click();
+  await page.locator("tr", { hasText: kiosk.id }).getByRole("link").click();
   const dialog = page.getByRole("dialog");
   await dialog.locator(".warn", { hasText: "silent" }).waitFor();
   for (const [title, time] of [
@@ -149,7 +152,7 @@ test("a connection that answers no ping is silent, and shows when it connected a
   await kiosk.lose();
   await page.unroute(details);
   await dialog.getByText("disconnected").waitFor();
-  assert.equal(await dialog.locator("time").count(), 0);
+  assert.equal(await dialog.getByText("no socket on this gateway").count(), 2);
 });
 
 test("an operator revokes the tokens of a user whose name is too long to show", async (t) => {
@@ -162,7 +165,7 @@ test("an operator revokes the tokens of a user whose name is too long to show", 
   ).page();
   await page.goto(`${gateway.admin}/admin/#/connections?search=${tabs[0].id}`);
   await signIn(page, ADMIN_KEY);
-  await page.getByRole("button", { name: "a/b" }).click();
+  await page.getByRole("link", { name: "a/b" }).click();
 
   await click(page, "Revoke tokens…");
   await tabs[0].ping();
@@ -255,49 +258,30 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   await (
     await Worker.connect(t, gateway, "W".repeat(128))
   ).settleNext("deadLetter", { reason: HOSTILE });
-  await page.getByRole("button", { name: "WWW" }).click();
+  await page.getByRole("link", { name: "WWW" }).click();
   await page.getByLabel("State").selectOption("dead");
   await page.getByRole("button", { name: "<img" }).click();
-  await check("dialog .drawer dl");
+  await check("dialog[aria-label=Message]");
+  await click(page, "Purge this message…");
+  await check("dialog .solid[aria-disabled=false]");
+  await click(page, "Cancel");
+  await page.keyboard.press("Escape");
   await page.getByRole("button", { name: "Settings…" }).click();
   await check("dialog form");
+  await page.keyboard.press("Escape");
   await page.keyboard.press("Escape");
   await page.getByRole("link", { name: "Groups" }).click();
   await page.getByRole("link", { name: "<img" }).click();
   await check("text=1 connection");
-  await page.getByRole("button", { name: "<img src=x>\\u{202e}" }).click();
+  await page.getByRole("link", { name: "<img src=x>\\u{202e}" }).click();
   await check("dialog .chips");
 });
 
-/** Waits until the table's rows match these patterns, in which `|` separates the cells. */
-async function expectRows(page, table, expected) {
-  const cellTexts = (rows) =>
-    rows.map((row) => [...row.cells].map((cell) => cell.textContent).join("|"));
-  const rows = () =>
-    page
-      .getByRole("table", { name: table, exact: true })
-      .locator("tbody tr")
-      .evaluateAll(cellTexts);
-  const pattern = new RegExp(`^${expected.join("\n").replaceAll("|", "\\|")}$`);
-  await until(table, async () => pattern.test((await rows()).join("\n"))).catch(
-    async () => assert.deepEqual(await rows(), expected),
-  );
-}
-
 /** Signs in, and opens the dialog of a subscription. */
 async function openSubscription(gateway, name, refusals = []) {
-  const page = await (
-    await Browser.launch(gateway, { refusals: [401, ...refusals] })
-  ).page();
-  await page.goto(`${gateway.admin}/admin/#/subscriptions`);
-  await signIn(page, ADMIN_KEY);
-  await page.getByRole("button", { name }).click();
+  const page = await openAdmin(gateway, "subscriptions", { refusals });
+  await follow(page, name);
   return page;
-}
-
-async function click(page, ...names) {
-  for (const name of names)
-    await page.getByRole("button", { name, exact: true }).click();
 }
 
 /** Publishes the texts `job 1` and so on to the group `mail`. */
@@ -325,28 +309,33 @@ test("the page shows each hub's refused requests, without their payloads", async
   await page.goto(gateway.admin);
   await signIn(page, ADMIN_KEY);
   await page.getByText("No hubs yet").waitFor();
-  assert.ok(await page.getByText("Refused requests").isHidden());
+  assert.ok(
+    await page.getByText("Refused connections and requests").isHidden(),
+  );
 
   const url = await clientUrl(gateway.endpoint, { userId: "ann", roles: [] });
   await publish(await JsonClient.connect(t, url), "news", 20);
   const publishes = "ann|chat|sendToGroup|news|Forbidden|.+|20|.+ ago";
-  await expectRows(page, "Refused requests", [publishes]);
+  await expectRows(page, "Refused connections and requests", [publishes]);
   const bob = await gateway.client("bob", [], "shop");
   bob.send({ type: "subscribe", subscription: "jobs", credit: 1 });
   const subscribe =
     "bob|shop|subscribe|jobs|Forbidden|.*'oncewire.subscribe.jobs'.|1|.+ ago";
-  await expectRows(page, "Refused requests", [subscribe, publishes]);
+  await expectRows(page, "Refused connections and requests", [
+    subscribe,
+    publishes,
+  ]);
   assert.doesNotMatch(await page.textContent("body"), /keeping up/);
   assert.doesNotMatch(JSON.stringify(await gateway.get("refusals")), /hello/);
 
   await page
-    .getByRole("table", { name: "Refused requests" })
+    .getByRole("table", { name: "Refused connections and requests" })
     .getByRole("link", { name: "shop" })
     .click();
-  await expectRows(page, "Refused requests", [subscribe]);
+  await expectRows(page, "Refused connections and requests", [subscribe]);
   await page.getByRole("link", { name: "hub: shop" }).click();
   await page.getByRole("searchbox").fill("NEWS");
-  await expectRows(page, "Refused requests", [publishes]);
+  await expectRows(page, "Refused connections and requests", [publishes]);
 });
 
 test("the page shows each subscription's backlog, and its messages by state", async (t) => {
@@ -376,14 +365,14 @@ test("the page shows each subscription's backlog, and its messages by state", as
 
   const expected = [
     "unused|chat|none|1|\\d+ \\w+|0|0|0|0|15%",
-    "mailer|chat|1|22|\\d+ \\w+|1|1|1|0|<1%",
+    "mailer|chat|1|22|\\d+ \\w+|1|1|1|0|0%",
   ];
   await page.getByRole("link", { name: "All subscriptions" }).click();
   await expectRows(page, "Subscriptions", expected);
   await page.getByRole("searchbox").fill("MAIL");
   await expectRows(page, "Subscriptions", [expected[1]]);
 
-  await click(page, "mailer");
+  await follow(page, "mailer");
   const firstPage = Array.from({ length: 10 }, (_, index) => job(5 + index));
   for (const [state, rows] of [
     ["dead", [job(2, "1|no such user|")]],
@@ -438,19 +427,19 @@ test("an operator replays one dead letter and then all, purges, and changes a se
     3,
     "a second key press confirms nothing",
   );
-  await click(page, "Purge…", "Yes, drop them");
+  await click(page, "Yes, drop them");
   await page.getByText("Purged 3 messages.").waitFor();
 
   await publishJobs(gateway, 1);
   await expectRows(page, "Messages", [job(1)]);
   await click(page, "job 1", "Purge its group…", "Yes, drop them");
-  await page.getByText("Purged 0 held messages.").waitFor();
+  await page.getByText("Purged the group's waiting messages.").waitFor();
   await page.getByText("No message is waiting.").waitFor();
 
   await click(page, "Settings…");
-  await page.getByLabel("deliveriesMax").fill("0");
+  await page.getByLabel("Attempts").fill("0");
   await click(page, "Save");
-  await page.getByText("'deliveriesMax' must be between").waitFor();
+  await page.getByText("'Attempts' must be between").waitFor();
   await subscriptionCommand(
     gateway,
     "update",
@@ -458,9 +447,9 @@ test("an operator replays one dead letter and then all, purges, and changes a se
     "--outstanding-max",
     "7",
   );
-  await page.getByLabel("deliveriesMax").fill("3");
-  await page.getByLabel("backlogMax").fill("");
-  await page.getByLabel("deliveriesPerSecond").fill("0.5");
+  await page.getByLabel("Attempts").fill("3");
+  await page.getByLabel("Backlog length limit").fill("");
+  await page.getByLabel("Rate limit").fill("0.5");
   await click(page, "Save");
   await page.getByText("The settings are saved.").waitFor();
   await page.getByText("limited to 0.5 a second").waitFor();
@@ -504,11 +493,12 @@ test("an operator finds the group that stalls an ordered subscription, purges it
     /held: 99,999\n {2}blocking-group: mail\.<b>\n/,
   );
   await click(page, "Purge the blocking group…", "Yes, drop them");
-  await page.getByText("Purged 99,999 held messages.").waitFor();
+  await page.getByText("Purged the group's waiting messages.").waitFor();
+  assert.equal((await show()).held, 0);
   await page.getByText("No message is waiting.").waitFor();
 
   await click(page, "Settings…");
-  await page.getByLabel("delaySeconds").fill("90");
+  await page.getByLabel("Delay after publishing").fill("90");
   await click(page, "Save");
   await page.getByText("A message is due 90 s after its publish.").waitFor();
 });

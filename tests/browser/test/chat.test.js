@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import {
   assertWholeAnswer,
@@ -90,7 +90,7 @@ test("a second tab joins under another name, and receives messages written durin
     await other.locator(".sayings .theirs span").allTextContents(),
     ["It is dark here"],
   );
-  await zoe.waitForSelector("#chat-tunnel:enabled");
+  await zoe.waitForSelector('#chat-tunnel[aria-disabled="false"]');
   await zoe.click("#chat-leave");
   await zoe.waitForSelector("#chat-user:focus");
 });
@@ -158,10 +158,10 @@ test("a streamed answer survives a cut socket, a reload and a killed gateway", a
   await advance(2);
   await words(ada, 51);
 
-  // The second tab gets a copy of the first one's storage, but must not take over its bot.
+  // A duplicated tab gets a copy of the first one's storage, but must not take over its bot.
   const [other] = await Promise.all([
     ada.waitForEvent("popup"),
-    ada.click("#chat-invite"),
+    ada.evaluate(() => void window.open(location.href)),
   ]);
   await words(other, 51);
   assert.ok(await other.isEnabled("#chat-ask"));
@@ -178,7 +178,7 @@ test("a streamed answer survives a cut socket, a reload and a killed gateway", a
   await ada.waitForSelector(".room-state[data-was-offline]");
   await advance(60);
   for (const page of [ada, other]) await assertWholeAnswer(page);
-  await ada.waitForSelector("#chat-ask:enabled");
+  await ada.waitForSelector('#chat-ask[aria-disabled="false"]');
 });
 
 test("an answer that is lost with the gateway's memory is shown as interrupted, above a notice of the gap", async (t) => {
@@ -190,7 +190,7 @@ test("an answer that is lost with the gateway's memory is shown as interrupted, 
   await words(ada, 1);
   await ada.click("#chat-kill");
   await ada.waitForSelector('.answer[data-state="interrupted"]');
-  await ada.waitForSelector("#chat-ask:enabled");
+  await ada.waitForSelector('#chat-ask[aria-disabled="false"]');
   await members(ada, ["Ada"]);
 
   await say(ada, "Back again");

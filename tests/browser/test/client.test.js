@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { ProxyProcess } from "../../support/js/proxy.js";
+import { ProxyProcess } from "../../tools/js/proxy.js";
 import { Browser } from "../support/browser.js";
 import { openClientPage } from "../support/client_page.js";
 import { DevGateway } from "../support/gateway.js";

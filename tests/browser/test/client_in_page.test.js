@@ -5,11 +5,11 @@ import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import { test } from "node:test";
 
-import { Gateway } from "../../support/js/gateway.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { ProxyProcess } from "../../support/js/proxy.js";
-import { fetchRest, serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { ProxyProcess } from "../../tools/js/proxy.js";
+import { fetchRest, serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 
 const CONFIG = `

@@ -5,13 +5,13 @@ import assert from "node:assert/strict";
 import path from "node:path";
 import { test } from "node:test";
 
-import { GatewayLog } from "../../support/js/gateway_log.js";
+import { GatewayLog } from "../../tools/js/gateway_log.js";
 import {
   binary,
   repositoryFile,
   startCommand,
-} from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+} from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import {
   assertWholeAnswer,

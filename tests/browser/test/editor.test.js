@@ -6,10 +6,10 @@ import path from "node:path";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
 
-import { publishMalformed } from "../../support/js/malformed.js";
-import { binary } from "../../support/js/processes.js";
-import { DOWN, UP } from "../../support/js/proxy.js";
-import { until } from "../../support/js/waiting.js";
+import { publishMalformed } from "../../tools/js/malformed.js";
+import { binary } from "../../tools/js/processes.js";
+import { DOWN, UP } from "../../tools/js/proxy.js";
+import { until } from "../../tools/js/waiting.js";
 import { Editor, GROUP, guide } from "../support/editor.js";
 
 const LOST_SESSIONS = 20;
@@ -310,7 +310,7 @@ async function openThroughFaults(t) {
   });
 
   // react_docs.test.js has the first pattern.
-  guide.block("jsx", "useMessages");
+  guide.block("jsx", "useGroup");
   assert.deepEqual(guide.leftOut(), []);
 }
 

@@ -4,8 +4,8 @@ import { createHmac } from "node:crypto";
 import http from "node:http";
 import { test } from "node:test";
 
-import { page as guide } from "../../support/js/pages.js";
-import { until } from "../../support/js/waiting.js";
+import { page as guide } from "../../tools/js/pages.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 

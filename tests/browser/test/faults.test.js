@@ -5,8 +5,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { page as docsPage } from "../../support/js/pages.js";
-import { until } from "../../support/js/waiting.js";
+import { page as docsPage } from "../../tools/js/pages.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 import { LabPage, PUBLISHERS, SUBSCRIBERS } from "../support/lab_page.js";

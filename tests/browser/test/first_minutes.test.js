@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 import { LabPage, PUBLISHERS } from "../support/lab_page.js";

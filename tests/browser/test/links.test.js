@@ -6,9 +6,9 @@ import { json } from "node:stream/consumers";
 import { test } from "node:test";
 
 import { ADMIN_KEY, AdminGateway } from "../../operations/support/admin.js";
-import { freePort } from "../../support/js/ports.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { Gateway } from "../../support/js/gateway.js";
+import { freePort } from "../../tools/js/ports.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { Gateway } from "../../tools/js/gateway.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 

@@ -5,8 +5,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { ProxyProcess } from "../../support/js/proxy.js";
-import { until } from "../../support/js/waiting.js";
+import { ProxyProcess } from "../../tools/js/proxy.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 import { LabPage, PUBLISHERS, SUBSCRIBERS } from "../support/lab_page.js";

@@ -6,13 +6,13 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { JsonClient } from "../../support/js/json_client.js";
-import { publishMalformed } from "../../support/js/malformed.js";
-import { htmlOf, tutorial } from "../../support/js/plain_page.js";
-import { freePort } from "../../support/js/ports.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { KEY_OF_DEV, Reader } from "../../support/js/reader.js";
-import { until } from "../../support/js/waiting.js";
+import { JsonClient } from "../../tools/js/json_client.js";
+import { publishMalformed } from "../../tools/js/malformed.js";
+import { htmlOf, tutorial } from "../../tools/js/plain_page.js";
+import { freePort } from "../../tools/js/ports.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { KEY_OF_DEV, Reader } from "../../tools/js/reader.js";
+import { until } from "../../tools/js/waiting.js";
 import { Link } from "../order_tracking/link.js";
 import { Browser } from "../support/browser.js";
 

@@ -2,10 +2,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { publishMalformed } from "../../support/js/malformed.js";
-import { page as docsPage } from "../../support/js/pages.js";
-import { freePort } from "../../support/js/ports.js";
-import { dev, Reader } from "../../support/js/reader.js";
+import { publishMalformed } from "../../tools/js/malformed.js";
+import { page as docsPage } from "../../tools/js/pages.js";
+import { freePort } from "../../tools/js/ports.js";
+import { dev, Reader } from "../../tools/js/reader.js";
 import { Browser } from "../support/browser.js";
 import { provideNpm } from "../support/react.js";
 

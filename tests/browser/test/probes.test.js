@@ -3,8 +3,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { until } from "../../support/js/waiting.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { Front } from "../support/front.js";
 import { LinkedPage } from "../support/linked_page.js";

@@ -2,10 +2,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { publishMalformed } from "../../support/js/malformed.js";
-import { page as docsPage } from "../../support/js/pages.js";
-import { freePort } from "../../support/js/ports.js";
-import { Reader } from "../../support/js/reader.js";
+import { Hub } from "../../../clients/typescript/dist/server.js";
+import { JsonClient } from "../../tools/js/json_client.js";
+import { publishMalformed } from "../../tools/js/malformed.js";
+import { page as docsPage } from "../../tools/js/pages.js";
+import { freePort } from "../../tools/js/ports.js";
+import { KEY_OF_DEV, Reader } from "../../tools/js/reader.js";
 import { Browser } from "../support/browser.js";
 import { provideNpm } from "../support/react.js";
 
@@ -97,5 +99,15 @@ test("each step of the Quickstart has the output that its page shows", async (t)
   await publishMalformed(t, url, "lobby", { text: "hi" });
   await send(bob, "still here");
   await ada.getByText("bob: still here").waitFor();
+
+  const connectionString = `Endpoint=http://127.0.0.1:${reader.port};AccessKey=${KEY_OF_DEV};`;
+  const hub = new Hub("chat", { connectionString });
+  const roles = ["webpubsub.sendToGroup"];
+  const anonymous = await JsonClient.connect(t, await hub.clientUrl({ roles }));
+  const message = { group: "lobby", dataType: "text", data: "Trust me" };
+  anonymous.send({ type: "sendToGroup", ...message });
+  assert.doesNotMatch(await ada.getByText("Trust me").innerText(), /server/);
+  const withoutUser = await fetch(`${origin}/api/url`, { method: "POST" });
+  assert.equal(withoutUser.status, 403);
   assert.deepEqual(QUICKSTART.leftOut(), []);
 });

@@ -3,8 +3,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
-import { serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { ROOM, Scene } from "../support/react.js";
 
 /** Runs in the page. */

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 import { ROOM, Scene } from "../support/react.js";
 
 const CALLS = { chat: ["chat", ROOM] };

@@ -5,10 +5,11 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { HttpProxy } from "../../../clients/typescript/test/support/http_proxy.js";
-import { publishMalformed } from "../../support/js/malformed.js";
-import { page as docsPage } from "../../support/js/pages.js";
-import { freePort } from "../../support/js/ports.js";
-import { BUILD_PATIENCE_MS, dev, Reader } from "../../support/js/reader.js";
+import { JsonClient } from "../../tools/js/json_client.js";
+import { publishMalformed } from "../../tools/js/malformed.js";
+import { page as docsPage } from "../../tools/js/pages.js";
+import { freePort } from "../../tools/js/ports.js";
+import { BUILD_PATIENCE_MS, dev, Reader } from "../../tools/js/reader.js";
 import { Browser } from "../support/browser.js";
 import {
   applicationFolder,
@@ -46,6 +47,18 @@ const EDGE_ROUTE = `import { Hub, streamTexts } from "oncewire-client/server";
       failures: await Promise.all(failures),
     });
   }`;
+
+/** A page that shows Ada the component `name` of component.jsx. */
+function pageOf(name) {
+  return `import { OncewireProvider } from "oncewire-client/react";
+    import { createRoot } from "react-dom/client";
+    import { ${name} } from "./component.jsx";
+    createRoot(document.getElementById("root")).render(
+      <OncewireProvider user="ada" getUrl={() => fetch("/api/url?user=ada", { method: "POST" })}>
+        <${name} user="ada" />
+      </OncewireProvider>,
+    );`;
+}
 
 test("the chat room has messages, presence and older messages, and outlasts a killed gateway", async (t) => {
   const tutorial = docsPage("docs/tutorials/chat-room.md");
@@ -105,6 +118,14 @@ test("the chat room has messages, presence and older messages, and outlasts a ki
   await bob.getByLabel("Message").fill("still here");
   await bob.keyboard.press("Enter");
   await ada.getByText("bob: still here").waitFor();
+
+  // A member whose socket drops can't clear its mark, and stays in the list.
+  const eve = await JsonClient.connect(t, url);
+  const metadata = { doing: " (typing)" };
+  eve.send({ type: "joinGroup", group: "room.lobby", metadata });
+  await ada.getByText("eve (typing)").waitFor();
+  eve.socket.terminate();
+  await ada.getByText("eve (away)").waitFor();
   assert.deepEqual(tutorial.leftOut(), []);
 });
 
@@ -113,15 +134,8 @@ test("the page of a database loads once it has joined, on each change, and after
   const scene = await Scene.start(t);
   scene.roles = ["webpubsub.joinLeaveGroup.orders.ada"];
   const script = await bundleFiles(t, {
-    "page.jsx": `import { OncewireProvider } from "oncewire-client/react";
-      import { createRoot } from "react-dom/client";
-      import { Orders } from "./orders.jsx";
-      createRoot(document.getElementById("root")).render(
-        <OncewireProvider user="ada" getUrl={() => fetch("/api/url?user=ada", { method: "POST" })}>
-          <Orders user="ada" />
-        </OncewireProvider>,
-      );`,
-    "orders.jsx": guide.block("jsx", "useMessages"),
+    "page.jsx": pageOf("Orders"),
+    "component.jsx": guide.block("jsx", "useGroup"),
   });
   const orders = [];
   const addOrder = async () => {
@@ -157,6 +171,48 @@ test("the page of a database loads once it has joined, on each change, and after
     await scene.hub.request("POST", ":closeConnections");
     await shows(count + 1);
   }
+});
+
+test("the dashboard shows its server's snapshots, and survives malformed ones", async (t) => {
+  const guide = docsPage("docs/guides/dashboards.md");
+  const scene = await Scene.start(t, { toml: guide.block("toml") });
+  scene.roles = ["webpubsub.joinLeaveGroup.stats.memory"];
+  const script = await bundleFiles(t, {
+    "page.jsx": pageOf("Memory"),
+    "component.jsx": guide.block("jsx", "useLatest"),
+  });
+  const page = await scene.browser.page();
+  await page.route("**/page.js", (route) => route.fulfill({ body: script }));
+  await page.goto(scene.origin);
+  await page.getByText("No value yet").waitFor();
+
+  let megabytes = 0;
+  const showValidValue = async () => {
+    const json = { freeBytes: ++megabytes * 1e6 };
+    await scene.hub.publish("stats.memory", { json }, { latest: true });
+    await page.getByText(`${megabytes} MB free`, { exact: true }).waitFor();
+  };
+  await showValidValue();
+  const url = await scene.workerUrl("eve");
+  await publishMalformed(t, url, "stats.memory", { freeBytes: 0 }, async () => {
+    const valid = page.getByText(`${megabytes} MB free`, { exact: true });
+    await valid.waitFor({ state: "detached" });
+    await showValidValue();
+  });
+
+  await scene.hub.publish("stats.memory", { text: "not a value" });
+  await page.getByText("No value yet").waitFor();
+  const folder = await applicationFolder(t);
+  await writeFile(
+    path.join(folder, "publish.mjs"),
+    guide.block("js", "hub.publish"),
+  );
+  const reader = await Reader.start(t);
+  reader.runPrinted(`cd "${folder}"; exec "${process.execPath}" publish.mjs`, {
+    env: { ONCEWIRE_CONNECT: scene.gateway.connectionString },
+  });
+  await page.getByText(/^\d+ MB free$/).waitFor();
+  assert.deepEqual(guide.leftOut(), []);
 });
 
 test("Next.js renders the guide's provider and chat on the server, and they work in the browser", async (t) => {

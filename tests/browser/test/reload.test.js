@@ -5,7 +5,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 import { LabPage } from "../support/lab_page.js";
@@ -62,7 +62,7 @@ test("a reload in the middle of a burst resumes the protobuf sessions", async (t
   assert.match(unanswered, /^[1-9]\d* sent again, all answered$/);
 
   await lab.settle();
-  await lab.assertSpotless();
+  await lab.assertSpotless(await lab.shortfall());
   assert.equal(await lab.publisherId("P2"), id);
   await observer.assertExactly(id, await lab.counter("P2", "acked"));
 });
@@ -80,8 +80,9 @@ test("ten reloads while sending lose and duplicate nothing", async (t) => {
     await lab.page.reload();
     await lab.ready();
   }
+  await lab.judged();
   await lab.settle();
-  await lab.assertSpotless();
+  await lab.assertSpotless(await lab.shortfall());
   assert.deepEqual(
     [await lab.connectionId("P2"), await lab.connectionId("S2")],
     sessions,
@@ -94,8 +95,11 @@ test("ten reloads while sending lose and duplicate nothing", async (t) => {
 
 test("a duplicated tab gets a session of its own", async (t) => {
   const { gateway, browser, observer, lab } = await scene(t);
-  const stored = await lab.page.evaluate(() =>
-    JSON.stringify({ ...sessionStorage }),
+  // With the same group, the copy looks for the same stored sessions.
+  const stored = await lab.page.evaluate(
+    (group) =>
+      JSON.stringify({ ...sessionStorage, "oncewire/lab-group": group }),
+    GROUP,
   );
   const page = await browser.page();
   await page.addInitScript((items) => {

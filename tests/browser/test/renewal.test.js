@@ -4,9 +4,9 @@ import { test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Deployment } from "../../support/js/deployment.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+import { Deployment } from "../../tools/js/deployment.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 
 const CONFIG = `

@@ -4,10 +4,10 @@ import { test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Client } from "../../support/js/client.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { DOWN, ProxyProcess, UP } from "../../support/js/proxy.js";
-import { until } from "../../support/js/waiting.js";
+import { Client } from "../../tools/js/client.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { DOWN, ProxyProcess, UP } from "../../tools/js/proxy.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 
 const CONFIG = `

@@ -6,10 +6,10 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { IS_FULL_SIZE } from "../../support/js/deployment.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { Link } from "../../support/js/link.js";
-import { until } from "../../support/js/waiting.js";
+import { IS_FULL_SIZE } from "../../tools/js/deployment.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { Link } from "../../tools/js/link.js";
+import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { LinkedPage } from "../support/linked_page.js";
 

@@ -7,9 +7,9 @@ import path from "node:path";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 
-import { Gateway } from "../../support/js/gateway.js";
-import { page as docsPage } from "../../support/js/pages.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { page as docsPage } from "../../tools/js/pages.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { Browser } from "../support/browser.js";
 import { applicationFolder } from "../support/react.js";
 

@@ -332,6 +332,7 @@ const JOBS = [
   {
     operation: "purgeMessages",
     query: { state: "dead" },
+    body: {},
     status: 200,
     read: ({ purged }) => purged,
     returns: 1,

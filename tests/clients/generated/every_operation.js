@@ -10,9 +10,9 @@ import { createHmac } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isDeepStrictEqual } from "node:util";
 
-import { ACCESS_KEY, Gateway } from "../../support/js/gateway.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+import { ACCESS_KEY, Gateway } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { CALLS } from "./calls.js";
 import { Hub } from "./hub.js";
 

@@ -4,7 +4,7 @@
 import { test } from "node:test";
 
 import { QUICK_BUILD, withoutGo } from "./go_toolchain.js";
-import { BUILD_PATIENCE_MS, Reader } from "../../support/js/reader.js";
+import { BUILD_PATIENCE_MS, Reader } from "../../tools/js/reader.js";
 import {
   callEveryOperation,
   copyDriver,
@@ -14,7 +14,7 @@ import {
 const OGEN = "v1.27.0";
 const OPENAPI_GENERATOR = "7.27.0";
 const DEPENDENCY_PLUGIN =
-  "org.apache.maven.plugins:maven-dependency-plugin:3.8.1";
+  "org.apache.maven.plugins:maven-dependency-plugin:3.11.0";
 
 function build(reader, commands) {
   return reader

@@ -8,8 +8,8 @@ const [, minor = 0] =
     spawnSync("go", ["version"], { encoding: "utf8" }).stdout,
   ) ?? [];
 
-/** The reason to skip a test, or false. The generators need this version. */
-export const withoutGo = Number(minor) < 26 && "there is no Go 1.26 or later";
+/** The reason to skip a test, or false. The guide asks for this version. */
+export const withoutGo = Number(minor) < 27 && "there is no Go 1.27 or later";
 
 /** On a fresh machine, Go also compiles its standard library. Without optimisation, that takes a third less time. */
 export const QUICK_BUILD = {

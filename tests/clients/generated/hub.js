@@ -3,9 +3,9 @@
  */
 import assert from "node:assert/strict";
 
-import { JSON_SUBPROTOCOL, JsonClient } from "../../support/js/json_client.js";
-import { fetchRest, serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { JSON_SUBPROTOCOL, JsonClient } from "../../tools/js/json_client.js";
+import { fetchRest, serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 
 /** A group without members, whose name must be escaped in a URL. */
 export const EMPTY_GROUP = "a b/é?&+%";

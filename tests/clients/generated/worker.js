@@ -1,9 +1,9 @@
 /**
  * The workers with a generated client that the guides for Go and Java show.
  */
-import { KEY_OF_DEV } from "../../support/js/reader.js";
-import { fetchRest } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { KEY_OF_DEV } from "../../tools/js/reader.js";
+import { fetchRest } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 
 /** Runs a guide's commands, which publish a job and start the worker, and waits until that has completed the job. */
 export async function runWorker(reader, commands) {

@@ -11,15 +11,15 @@ import { JSDOM } from "jsdom";
 import {
   OncewireClient,
   StreamReader,
-} from "../../clients/typescript/dist/node.js";
-import { Hub } from "../../clients/typescript/dist/server.js";
-import { installClient } from "../../clients/typescript/test/support/install.js";
-import { until } from "../../clients/typescript/test/support/scene.js";
-import { Dice } from "../conformance/world/dice.js";
-import { IS_FULL_SIZE } from "../support/js/deployment.js";
-import { Gateway } from "../support/js/gateway.js";
-import { repositoryFile } from "../support/js/processes.js";
-import { fetchRest } from "../support/js/service.js";
+} from "../../../clients/typescript/dist/node.js";
+import { Hub } from "../../../clients/typescript/dist/server.js";
+import { installClient } from "../../../clients/typescript/test/support/install.js";
+import { until } from "../../../clients/typescript/test/support/scene.js";
+import { Dice } from "../../conformance/world/dice.js";
+import { IS_FULL_SIZE } from "../../tools/js/deployment.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { fetchRest } from "../../tools/js/service.js";
 
 const SEEDS = IS_FULL_SIZE ? 40 : 2;
 const ROUNDS = 4;
@@ -41,7 +41,9 @@ Object.assign(globalThis, { window, document: window.document });
 globalThis.navigator ??= window.navigator;
 
 // The hooks must get the same copy of React as `react-dom`.
-const folder = await mkdtemp(repositoryFile("tests/hosts/application-"));
+const folder = await mkdtemp(
+  repositoryFile("tests/clients/hosts/application-"),
+);
 after(() => rm(folder, { recursive: true, force: true }));
 await installClient(folder);
 await writeFile(

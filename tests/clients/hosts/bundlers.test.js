@@ -13,12 +13,12 @@ import { rollup } from "rollup";
 import * as vite from "vite";
 import webpack from "webpack";
 
-import { installClient } from "../../clients/typescript/test/support/install.js";
+import { installClient } from "../../../clients/typescript/test/support/install.js";
 import {
   temporaryDirectory,
   urlOf,
-} from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../support/js/gateway.js";
+} from "../../../clients/typescript/test/support/scene.js";
+import { Gateway } from "../../tools/js/gateway.js";
 
 /** `ws` masks a message of this length with its optional native helper, which a bundler may replace by a stub. */
 const TEXT = "x".repeat(500);
@@ -58,7 +58,7 @@ const BUNDLERS = {
     const stats = await promisify(webpack)({
       mode: "production",
       entry,
-      target: platform === "node" ? "node20" : "web",
+      target: platform === "node" ? "node26" : "web",
       output: {
         path: path.dirname(output),
         filename: path.basename(output),

@@ -6,8 +6,8 @@ import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
-import { installClient } from "../../clients/typescript/test/support/install.js";
-import { repositoryFile } from "../support/js/processes.js";
+import { installClient } from "../../../clients/typescript/test/support/install.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 const SERVER = `
   import { OncewireClient } from "oncewire-client";
@@ -24,7 +24,8 @@ const MODULE = `
   import { close } from "./server.js";
   close(new OncewireClient({ getUrl: () => "ws://localhost" }));`;
 
-const tool = (name) => repositoryFile(`tests/hosts/node_modules/.bin/${name}`);
+const tool = (name) =>
+  repositoryFile(`tests/clients/hosts/node_modules/.bin/${name}`);
 
 /** Runs a program in `folder`, and returns its output. Fails with that output unless the program succeeds. */
 async function run(folder, program, ...args) {
@@ -37,7 +38,9 @@ async function run(folder, program, ...args) {
 
 /** A folder that has a copy of the client, and finds the other packages above it. */
 async function applicationFolder(t) {
-  const folder = await mkdtemp(repositoryFile("tests/hosts/application-"));
+  const folder = await mkdtemp(
+    repositoryFile("tests/clients/hosts/application-"),
+  );
   t.after(() => rm(folder, { recursive: true, force: true, maxRetries: 10 }));
   await writeFile(path.join(folder, "package.json"), "{}");
   await installClient(folder);
@@ -60,14 +63,14 @@ for (const [module, files] of [
       types: [],
       paths: {
         react: [
-          "../../../clients/typescript/node_modules/@types/react/index.d.ts",
+          "../../../../clients/typescript/node_modules/@types/react/index.d.ts",
         ],
       },
     };
     const project = JSON.stringify({ compilerOptions, files });
     await writeFile(path.join(folder, "tsconfig.json"), project);
     await run(folder, tool("tsc"));
-    // With this flag, `require` loads no ES module, as before Node.js 20.19.
+    // With this flag, `require` loads no ES module, and so gets the CommonJS build.
     for (const flags of [[], ["--no-experimental-require-module"]]) {
       const output = await run(folder, process.execPath, ...flags, "server.js");
       assert.equal(output, "Hub OncewireClient useMessages\n");

@@ -6,13 +6,15 @@ import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
-import { installClient } from "../../clients/typescript/test/support/install.js";
-import { urlOf } from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../support/js/gateway.js";
-import { repositoryFile } from "../support/js/processes.js";
-import { PATIENCE_MS } from "../support/js/waiting.js";
+import { installClient } from "../../../clients/typescript/test/support/install.js";
+import { urlOf } from "../../../clients/typescript/test/support/scene.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { PATIENCE_MS } from "../../tools/js/waiting.js";
 
-const JEST = repositoryFile("tests/hosts/node_modules/jest/bin/jest.js");
+const JEST = repositoryFile(
+  "tests/clients/hosts/node_modules/jest/bin/jest.js",
+);
 
 const FORMATS = {
   CommonJS: {
@@ -29,10 +31,14 @@ const FORMATS = {
 
 /** A folder that has a copy of the client, and finds the other packages above it. */
 async function applicationFolder(t) {
-  const folder = await mkdtemp(repositoryFile("tests/hosts/application-"));
+  const folder = await mkdtemp(
+    repositoryFile("tests/clients/hosts/application-"),
+  );
   t.after(() => rm(folder, { recursive: true, force: true, maxRetries: 10 }));
   await writeFile(path.join(folder, "package.json"), "{}");
-  await cp(repositoryFile("tests/hosts/jest"), folder, { recursive: true });
+  await cp(repositoryFile("tests/clients/hosts/jest"), folder, {
+    recursive: true,
+  });
   await installClient(folder);
   return folder;
 }

@@ -6,10 +6,10 @@ import {
   CONFIG,
   PROTOCOLS,
   urlOf,
-} from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../support/js/gateway.js";
-import { fetchRest } from "../support/js/service.js";
-import { until } from "../support/js/waiting.js";
+} from "../../../clients/typescript/test/support/scene.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { fetchRest } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { bundle, Device, HERMES } from "./react_native/hermes.js";
 
 const skip = !HERMES && "there is no Hermes for this machine";

@@ -5,10 +5,10 @@ import { test } from "node:test";
 import { compileModule } from "svelte/compiler";
 import { reactive, ref } from "vue";
 
-import * as core from "../../clients/typescript/dist/node.js";
-import * as ai from "../../clients/typescript/dist/react/ai.js";
-import * as react from "../../clients/typescript/dist/react/react.js";
-import * as server from "../../clients/typescript/dist/server.js";
+import * as core from "../../../clients/typescript/dist/node.js";
+import * as ai from "../../../clients/typescript/dist/react/ai.js";
+import * as react from "../../../clients/typescript/dist/react/react.js";
+import * as server from "../../../clients/typescript/dist/server.js";
 import {
   clientOf,
   CONFIG,
@@ -17,8 +17,8 @@ import {
   subscriptionsOf,
   temporaryDirectory,
   until,
-} from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../support/js/gateway.js";
+} from "../../../clients/typescript/test/support/scene.js";
+import { Gateway } from "../../tools/js/gateway.js";
 
 async function compileSvelte(source) {
   const runtime = "svelte/internal/client";

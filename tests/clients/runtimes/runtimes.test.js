@@ -7,12 +7,12 @@ import os from "node:os";
 import path from "node:path";
 import { test } from "node:test";
 
-import { installClient } from "../../clients/typescript/test/support/install.js";
-import { compressedBytes } from "../support/js/compression.js";
-import { ACCESS_KEY, Gateway } from "../support/js/gateway.js";
-import { Link } from "../support/js/link.js";
-import { repositoryFile, startCommand } from "../support/js/processes.js";
-import { within } from "../support/js/waiting.js";
+import { installClient } from "../../../clients/typescript/test/support/install.js";
+import { compressedBytes } from "../../tools/js/compression.js";
+import { ACCESS_KEY, Gateway } from "../../tools/js/gateway.js";
+import { Link } from "../../tools/js/link.js";
+import { repositoryFile, startCommand } from "../../tools/js/processes.js";
+import { within } from "../../tools/js/waiting.js";
 
 const CONFIG = `
 [[hubs."chat".history]]
@@ -94,7 +94,7 @@ async function run(t, { command, files }, scenario, input) {
   const cwd = await temporaryFolder(t);
   await installClient(cwd);
   await copyFile(
-    repositoryFile("tests/runtimes/scenarios.js"),
+    repositoryFile("tests/clients/runtimes/scenarios.js"),
     path.join(cwd, "scenarios.js"),
   );
   const application = {
@@ -110,7 +110,9 @@ async function run(t, { command, files }, scenario, input) {
     await writeFile(path.join(cwd, name), text);
 
   const [name, ...args] = command;
-  const program = repositoryFile(`tests/runtimes/node_modules/.bin/${name}`);
+  const program = repositoryFile(
+    `tests/clients/runtimes/node_modules/.bin/${name}`,
+  );
   let output = "";
   const { child, ended } = startCommand(program, args, {
     cwd,

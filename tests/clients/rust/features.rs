@@ -583,3 +583,26 @@ async fn a_second_transaction_for_an_input_is_a_duplicate(hub: &mut Hub) {
     with_timeout(client.publish("g", "end")).await.unwrap();
     assert_eq!(texts_until_end(&client).await, ["first"]);
 }
+
+#[test]
+fn a_latest_value_replaces_an_unread_one_and_a_transaction_refuses_it() {
+    for setup in [Setup::Json, Setup::Protobuf] {
+        run(setup, async |hub| {
+            let reader = hub.site.reliable(&Token::user("bob").groups(&["g"])).await;
+            let identity = reader.identity();
+            drop(reader);
+            let client = hub.bystander(&[]).await;
+            let value = |text: &str| Content::text(text).latest();
+            for content in [value("1"), Content::text("chat"), value("2")] {
+                with_timeout(client.publish("g", content)).await.unwrap();
+            }
+            let mut reader = hub.site.resume(&identity).await;
+            assert_eq!(reader.read().await["data"], "chat");
+            assert_eq!(reader.read().await["data"], "2");
+
+            let transaction = client.transaction().publish("g", value("3"));
+            let outcome = with_timeout(transaction.commit()).await;
+            assert!(matches!(outcome, Err(Error::Invalid(_))), "{outcome:?}");
+        });
+    }
+}

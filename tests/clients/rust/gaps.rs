@@ -329,7 +329,7 @@ fn the_command_listen_reports_each_gap() {
             .unwrap();
         let mut notices = BufReader::new(listener.stderr.take().unwrap()).lines();
         let mut next_notice = async || with_timeout(notices.next_line()).await.unwrap().unwrap();
-        assert_eq!(next_notice().await, "listening to g");
+        assert!(next_notice().await.starts_with("listening to g in the hub"));
 
         hub.rest("DELETE", "users/bob/groups/g", "").await;
         hub.rest("PUT", "users/bob/groups/g", "").await;

@@ -43,11 +43,11 @@ fn rust_blocks(page: &str) -> Vec<&str> {
 #[test]
 fn the_pages_show_the_samples_that_are_tested() {
     assert_eq!(
-        rust_blocks(include_str!("../../docs/clients/oncewire-rust.md")),
+        rust_blocks(include_str!("../../../docs/clients/oncewire-rust.md")),
         SAMPLES
     );
     assert_eq!(
-        rust_blocks(include_str!("../../clients/rust/README.md")),
+        rust_blocks(include_str!("../../../clients/rust/README.md")),
         SAMPLES[..1]
     );
 }
@@ -138,7 +138,7 @@ fn the_consumers_skip_malformed_payments() {
         ledger.wait_for("balance 0").await;
         receipts.wait_for("waiting for payments").await;
         let too_much = u64::MAX.to_string();
-        let malformed = include_str!("../support/malformed.txt").lines();
+        let malformed = include_str!("../../tools/malformed.txt").lines();
         for payment in malformed.chain([too_much.as_str(), "7"]) {
             with_timeout(observer.publish("payments", payment))
                 .await

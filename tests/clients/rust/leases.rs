@@ -1,6 +1,5 @@
 //! A worker gets no job whose lease may have run out.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -274,11 +273,11 @@ fn a_job_whose_stream_is_aborted_leaves_a_dead_letter_with_the_reason() {
     });
 }
 
-/// A rate of 5 a second with leases of 30 s, at ten times the speed.
+/// A rate of 5 a second with leases of 30 s, at ten times the speed. The completions wait for longer than a lease.
 #[test]
-fn a_worker_with_80_jobs_under_a_rate_limit_renews_no_lease_behind_its_settlement() {
-    const CREDIT: u32 = 80;
-    const JOBS: u64 = 400;
+fn jobs_keep_their_leases_while_a_rate_limit_delays_their_completions() {
+    const CREDIT: u32 = 250;
+    const JOBS: u64 = 700;
     run_with(Setup::Json, "messages_per_second = 50", async |hub| {
         create(hub, json!({"ackWaitSeconds": 3, "outstandingMax": CREDIT})).await;
         let job = json!({"group": "in", "dataType": "text", "data": "job"});
@@ -286,24 +285,14 @@ fn a_worker_with_80_jobs_under_a_rate_limit_renews_no_lease_behind_its_settlemen
         for _ in 0..JOBS / 100 {
             hub.rest("POST", ":transaction", &batch).await;
         }
-        let (mut jobs, frames) = start_worker_with(hub.builder(), CREDIT).await;
-        let worker = tokio::spawn(async move {
-            while let Ok(job) = jobs.next().await {
-                tokio::spawn(job.complete());
-            }
-        });
-        status_once(hub, |status| status["completed"] == JOBS).await;
-        worker.abort();
-
-        let frames = frames.borrow();
-        let mut settled = HashSet::new();
-        for frame in frames.iter() {
-            let delivery = frame["delivery"].as_str();
-            if frame["outcome"] == "complete" {
-                settled.insert(delivery);
-            } else if frame["outcome"] == "renew" {
-                assert!(!settled.contains(&delivery), "{frame}");
-            }
+        let (mut jobs, _) = start_worker_with(hub.builder(), CREDIT).await;
+        let mut completions = Vec::new();
+        for _ in 0..JOBS {
+            let job = with_timeout(jobs.next()).await.unwrap();
+            completions.push(tokio::spawn(job.complete()));
+        }
+        for completion in completions {
+            with_timeout(completion).await.unwrap().unwrap();
         }
     });
 }

@@ -1,7 +1,7 @@
 //! Opens each store in `tests/upgrade/clients`, with the data of the gateway that it was written with. The module
 //! `writer` says what each store holds.
 
-#[path = "../upgrade/clients/writers/rust.rs"]
+#[path = "../../upgrade/clients/writers/rust.rs"]
 #[allow(dead_code, reason = "it is compiled here to stay fit for a release")]
 mod writer;
 

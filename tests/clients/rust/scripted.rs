@@ -13,7 +13,6 @@ use tokio_tungstenite::tungstenite::handshake::server::{Request, Response};
 use crate::support::{RELIABLE, with_timeout};
 
 /// Delivers one message, and answers each request with `AlreadyUsed`. Returns the requests' ack ids once the socket ends.
-#[expect(clippy::result_large_err, reason = "tungstenite chooses the type")]
 async fn refuse_all(listener: TcpListener) -> Vec<u64> {
     let (stream, _) = listener.accept().await.unwrap();
     let choose_subprotocol = |_: &Request, mut response: Response| {

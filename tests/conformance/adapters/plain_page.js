@@ -9,8 +9,8 @@ import readline from "node:readline";
 import consumers from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { htmlOf } from "../../support/js/plain_page.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { htmlOf } from "../../tools/js/plain_page.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 const FEATURES = ["protobuf", "unknownJoins", "skipsStreams", "badRoutes"];
 /** The page's time for a `pong`. Its timers run faster, so that this becomes `responseTimeoutMs`. */
@@ -21,14 +21,6 @@ const CLOSE_TIMEOUT_MS = 2000;
 const AsyncFunction = (async () => {}).constructor;
 const requireIn = (folder) =>
   createRequire(repositoryFile(`${folder}/package.json`));
-
-/** Node.js 20 has no `WebSocket`. Unlike a browser's, this one throws an error that has no listener. */
-class BrowserSocket extends requireIn("clients/typescript")("ws") {
-  constructor(url, protocol) {
-    super(url, protocol);
-    this.on("error", () => {});
-  }
-}
 
 let page;
 /** The groups that the token names. */
@@ -82,7 +74,7 @@ async function joinAgain(group) {
 
 /** In a browser, the page's import defines the global `protobuf`, which loads the schema from the site. */
 function protobufOfSite() {
-  const library = requireIn("tests/support/js")("protobufjs");
+  const library = requireIn("tests/tools/js")("protobufjs");
   return {
     load: (name) => library.loadSync(repositoryFile(`protocol/proto/${name}`)),
   };
@@ -95,7 +87,6 @@ async function start({ route, groups, protocol = "json", responseTimeoutMs }) {
   const speed = PAGE_PATIENCE_MS / responseTimeoutMs;
   const globals = {
     ...application(route),
-    WebSocket: BrowserSocket,
     setTimeout: (action, ms) => setTimeout(action, ms / speed),
     protobuf: protocol === "protobuf" ? protobufOfSite() : undefined,
   };
@@ -124,7 +115,7 @@ async function publish({ id, group, text }) {
 
 async function stop() {
   const socket = page?.socket();
-  if (socket?.readyState !== BrowserSocket.OPEN) return;
+  if (socket?.readyState !== WebSocket.OPEN) return;
   socket.onmessage = socket.onclose = null;
   socket.close(1000);
   await Promise.race([once(socket, "close"), sleep(CLOSE_TIMEOUT_MS)]);

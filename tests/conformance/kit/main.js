@@ -1,7 +1,7 @@
 /** The kit: it starts a gateway, and runs the scenarios and then the random test. */
-import { Deployment } from "../../support/js/deployment.js";
-import { GatewayFault } from "../../support/js/gateway_log.js";
-import { inParallel } from "../../support/js/waiting.js";
+import { Deployment } from "../../tools/js/deployment.js";
+import { GatewayFault } from "../../tools/js/gateway_log.js";
+import { inParallel } from "../../tools/js/waiting.js";
 import { SCENARIOS } from "../scenarios/index.js";
 import { Adapter } from "../world/adapter.js";
 import { KINDS, play } from "../world/kinds.js";

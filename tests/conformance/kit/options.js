@@ -3,7 +3,7 @@ import { accessSync, constants, statSync } from "node:fs";
 import path from "node:path";
 import { parseArgs } from "node:util";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { SCENARIOS } from "../scenarios/index.js";
 import { CODECS } from "../wire/codecs.js";
 

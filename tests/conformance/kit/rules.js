@@ -1,6 +1,6 @@
 import { readFileSync } from "node:fs";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 
 const PAGE = "docs/reference/client-specification.md";
 const RULE = /^- \*\*(\d+\.\d+)\*\* (.*)$/gm;

@@ -1,4 +1,4 @@
-/** The framing of RFC 6455, without extensions, because Node.js 20 has no WebSocket. */
+/** The framing of RFC 6455, without extensions, for both ends of a connection. Node.js has only a client. */
 
 export const OPCODES = {
   continuation: 0,

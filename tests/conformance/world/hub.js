@@ -3,8 +3,8 @@ import assert from "node:assert/strict";
 import { createHmac, randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { until } from "../../support/js/waiting.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { until } from "../../tools/js/waiting.js";
 
 const HOUR_SECONDS = 3_600;
 

@@ -1,5 +1,5 @@
 /** Makes the messages of a world, and sends those that don't come from its client. */
-import { until } from "../../support/js/waiting.js";
+import { until } from "../../tools/js/waiting.js";
 import { Witness } from "./witness.js";
 
 export class Sender {

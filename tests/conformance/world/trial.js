@@ -1,7 +1,7 @@
 /** What a world and a scenario have in common: a trace, and failures that end the next wait. */
 import assert from "node:assert/strict";
 
-import { PATIENCE_MS, until } from "../../support/js/waiting.js";
+import { PATIENCE_MS, until } from "../../tools/js/waiting.js";
 
 export class Trial {
   /** Lines for the report of a failure. */

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { until, within } from "../../support/js/waiting.js";
+import { until, within } from "../../tools/js/waiting.js";
 import { connect } from "../wire/socket.js";
 
 const RETRY_MS = 100;

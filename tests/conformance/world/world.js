@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import http from "node:http";
 
-import { Link } from "../../support/js/link.js";
+import { Link } from "../../tools/js/link.js";
 import { judge } from "../judge/judge.js";
 import { showUrl, Tap } from "../wire/tap.js";
 import { Application } from "./application.js";

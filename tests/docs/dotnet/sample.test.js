@@ -5,8 +5,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { page } from "../../support/js/pages.js";
-import { BUILD_PATIENCE_MS, dev, Reader } from "../../support/js/reader.js";
+import { page } from "../../tools/js/pages.js";
+import { BUILD_PATIENCE_MS, dev, Reader } from "../../tools/js/reader.js";
 
 const guide = page("docs/clients/azure-dotnet.md");
 

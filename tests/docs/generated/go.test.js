@@ -7,18 +7,21 @@ import { test } from "node:test";
 import {
   callEveryOperation,
   copyDriver,
-} from "../../sdk/generated/every_operation.js";
-import { runWorker } from "../../sdk/generated/worker.js";
-import { page } from "../../support/js/pages.js";
+} from "../../clients/generated/every_operation.js";
+import { runWorker } from "../../clients/generated/worker.js";
+import { page } from "../../tools/js/pages.js";
 import {
   BUILD_PATIENCE_MS,
   dev,
   KEY_OF_DEV,
   Reader,
-} from "../../support/js/reader.js";
-import { serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
-import { QUICK_BUILD, withoutGo } from "../../sdk/generated/go_toolchain.js";
+} from "../../tools/js/reader.js";
+import { serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
+import {
+  QUICK_BUILD,
+  withoutGo,
+} from "../../clients/generated/go_toolchain.js";
 
 const guide = page("docs/clients/azure-go.md");
 

@@ -4,15 +4,15 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { runWorker } from "../../sdk/generated/worker.js";
-import { page } from "../../support/js/pages.js";
+import { runWorker } from "../../clients/generated/worker.js";
+import { page } from "../../tools/js/pages.js";
 import {
   BUILD_PATIENCE_MS,
   dev,
   KEY_OF_DEV,
   Reader,
-} from "../../support/js/reader.js";
-import { fetchRest } from "../../support/js/service.js";
+} from "../../tools/js/reader.js";
+import { fetchRest } from "../../tools/js/service.js";
 
 const guide = page("docs/clients/azure-java.md");
 

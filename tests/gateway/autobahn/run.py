@@ -24,7 +24,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support/python"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tools/python"))
 from gateway_log import GatewayLog
 from hang_timeout import hang_timeout_seconds
 
@@ -126,7 +126,7 @@ class Gateway:
         config = folder / "oncewire.toml"
         config.write_text(toml)
         binary = (
-            Path(os.environ.get("ONCEWIRE_BIN_DIR", HERE.parents[1] / "target/debug"))
+            Path(os.environ.get("ONCEWIRE_BIN_DIR", HERE.parents[2] / "target/debug"))
             / "oncewire"
         )
         self._environment = {

@@ -6,7 +6,7 @@ mod sending;
 
 use oncewire::config::{Config, HubOverrides};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::*;
 use client::Client;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use oncewire::config::Durability;
 use oncewire::engine::HubUnavailable;
 use oncewire::store::EmbeddedStore;
-use oncewire_protocol::session::Principal;
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::{HubName, UserId};
 use serde_json::{Value, json};
 use tempfile::TempDir;

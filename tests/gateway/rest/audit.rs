@@ -8,8 +8,8 @@ use futures_util::TryStreamExt as _;
 use oncewire::config::Durability;
 use oncewire::engine::{Action, Engine, EngineOptions, HubRetention};
 use oncewire::store::{EmbeddedStore, Store as _};
-use oncewire_protocol::hub::CheckpointConfig;
-use oncewire_protocol::log::{
+use oncewire_core::hub::CheckpointConfig;
+use oncewire_core::log::{
     Audience, BootId, CheckpointChange, CheckpointKey, ChunkCheckpoint, DeliveryCounts, Offset,
     Selection,
 };

@@ -10,10 +10,8 @@ use futures_util::future::join_all;
 use oncewire::config::{Config, Durability};
 use oncewire::engine::{Action, Engine, EngineOptions};
 use oncewire::store::{EmbeddedStore, Store as _};
-use oncewire_protocol::hub::{CheckpointConfig, PageStart};
-use oncewire_protocol::log::{
-    Audience, Body, BootId, HistoryRecord, Offset, Selection, Sent, Time,
-};
+use oncewire_core::hub::{CheckpointConfig, PageStart};
+use oncewire_core::log::{Audience, Body, BootId, HistoryRecord, Offset, Selection, Sent, Time};
 use oncewire_protocol::wire::{GroupName, HubName, Metadata, Payload};
 
 use super::*;
@@ -265,6 +263,7 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
         ttl_seconds: 0,
         payload: Payload::text(vec![b'x'; 1_000_000].into()).unwrap(),
         metadata: Metadata::default(),
+        is_latest: false,
     });
     let mut sent = 0;
     while log.bounds().await.unwrap().first == Offset(0) {
@@ -602,4 +601,35 @@ async fn a_group_whose_name_looks_like_part_of_a_path_has_only_its_own_history_d
         assert_eq!(kept_count(group).await, 0, "{group}");
     }
     gateway.stop().await;
+}
+
+#[tokio::test]
+async fn a_listing_cuts_separate_messages_at_its_count_but_not_a_transaction() {
+    let buffer = "[[hubs.chat.history]]\ngroups = 'g'\nmessages_max = 100\n";
+    for settings in [buffer, RETENTION, &format!("{RETENTION}{BUFFER}")] {
+        let mut site = Site::start(Store::Disk, settings).await;
+        for (numbers, separate) in [(0..5, false), (5..12, true), (12..17, true)] {
+            let to = |group, n| json!({"group": group, "dataType": "text", "data": format!("{n}")});
+            let messages = Vec::from_iter(numbers.flat_map(|n| [to("other", n), to("g", n)]));
+            let body = json!({"messages": messages, "separate": separate});
+            let request = transaction_request(site.address(), &body);
+            assert_eq!(request.send_until_served().await.status, 202);
+        }
+        site.crash_one(0).await;
+
+        let mut listings = Vec::new();
+        let mut query = Some("last=4&maxpagesize=3".to_owned());
+        while let Some(first_query) = query {
+            listings.push(site.list(&first_query).await.join(" "));
+            let mut page = site.page(&first_query).await;
+            while let Some(next) = next_query(&page) {
+                page = site.page(&next).await;
+            }
+            let before = page["before"].as_str();
+            query = before.map(|before| format!("last=4&maxpagesize=3&before={before}"));
+        }
+        listings.retain(|listing| !listing.is_empty());
+        let expected = ["13 14 15 16", "9 10 11 12", "5 6 7 8", "0 1 2 3 4"];
+        assert_eq!(listings, expected, "{settings}");
+    }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use oncewire::engine::Action;
-use oncewire_protocol::log::{Body, Producer, ProducerName};
+use oncewire_core::log::{Body, Producer, ProducerName};
 use oncewire_protocol::wire::HubName;
 
 use super::*;

@@ -115,7 +115,7 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
         let data_at = frame
             .windows(3)
             .position(|three| three == [0x12, 1, b'g'])
-            .map_or(0, |at| at);
+            .unwrap_or(0);
         assert!(frame[data_at..].contains(&(field << 3 | 2)), "{frame:?}");
     }
 }
@@ -184,6 +184,39 @@ async fn json_after_a_byte_order_mark_is_accepted() {
     );
     expect(&gateway, "HEAD", "groups/h", 200).await;
     assert_eq!(json(":send", "\u{FEFF}").send().await.status, 400);
+}
+
+#[tokio::test]
+async fn json_in_utf_16_is_accepted_after_its_byte_order_mark() {
+    let gateway = Gateway::start().await;
+    let mut raw = gateway.raw(&Token::bare().group("g")).await;
+    for body in marked_encodings("[\"é\"]") {
+        let request = rest_request(&gateway, "POST", ":send");
+        let request = request.header("content-type", "application/json");
+        assert_eq!(request.bytes(body).send().await.status, 202);
+        raw.expect_frame(RawFrame::text("[\"é\"]")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_body_in_windows_1252_is_refused_with_that_reason_unless_it_says_so() {
+    let gateway = Gateway::start().await;
+    for (path, content_type, status) in [
+        (":send", "application/json", 202),
+        (":send", "text/plain", 202),
+        (":addToGroups", "application/json", 200),
+    ] {
+        let send = async |content_type: &str| {
+            let request = rest_request(&gateway, "POST", path).header("content-type", content_type);
+            request.bytes(b"{\"groups\": [\"caf\xe9\"]}").send().await
+        };
+        let answer = send(content_type).await;
+        let message = answer.json()["message"].to_string();
+        assert_eq!(answer.status, 400);
+        assert!(message.contains("is not valid UTF-8"), "{path}: {message}");
+        let answer = send(&format!("{content_type}; charset=windows-1252")).await;
+        assert_eq!(answer.status, status);
+    }
 }
 
 #[tokio::test]

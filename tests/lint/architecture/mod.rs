@@ -1,5 +1,5 @@
 //! Structural rules that the compiler does not enforce: the direction of imports, the length of files, and the
-//! boundaries inside the protocol crate.
+//! boundaries inside the core.
 
 mod cycles;
 
@@ -27,13 +27,15 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("auth", &["telemetry"]),
-    ("config", &[]),
+    ("config", &["text"]),
+    ("crypto", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),
     (
         "edge",
         &[
             "auth",
             "config",
+            "crypto",
             "engine",
             "identity",
             "no_links",
@@ -53,6 +55,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "http",
             "reload",
             "telemetry",
+            "text",
             "traces",
         ],
     ),
@@ -73,11 +76,11 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
-    ("http", &["pem"]),
-    ("identity", &["auth", "config", "http", "telemetry"]),
+    ("http", &["crypto", "pem"]),
+    ("identity", &["auth", "config", "http", "telemetry", "text"]),
     ("idle_memory", &[]),
     ("no_links", &[]),
-    ("pem", &[]),
+    ("pem", &["text"]),
     ("query", &[]),
     ("reload", &[]),
     (
@@ -90,6 +93,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "identity",
             "query",
             "telemetry",
+            "text",
             "traces",
         ],
     ),
@@ -97,21 +101,23 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
         "store",
         &[
             "config",
+            "crypto",
             "http",
             "idle_memory",
             "no_links",
             "pem",
             "telemetry",
+            "text",
         ],
     ),
     ("telemetry", &[]),
+    ("text", &[]),
     ("traces", &["config", "http", "telemetry"]),
 ];
 
-/// The same for the protocol crate.
-const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
+/// The same for the core.
+const CORE_IMPORTS: &[(&str, &[&str])] = &[
     ("cbor", &[]),
-    ("client", &[]),
     ("cluster", &["log"]),
     ("driver", &["hub", "log", "session", "wire"]),
     ("filter", &[]),
@@ -121,15 +127,15 @@ const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
     ("wire", &[]),
 ];
 
-/// The same for the crate that the protocol crate and the Rust client have in common.
-const COMMON_IMPORTS: &[(&str, &[&str])] =
+/// The same for the protocol crate, which the core and the Rust client have in common.
+const PROTOCOL_IMPORTS: &[(&str, &[&str])] =
     &[("cbor", &[]), ("client", &["wire"]), ("wire", &["cbor"])];
 
 /// Directories whose modules import each other in one direction: the source root, the directory in it, and its
 /// modules from the lowest to the highest. See [`cycles::order_violations`].
 const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
     (
-        "protocol/src/",
+        "core/src/",
         "hub",
         &[
             "base",
@@ -160,6 +166,7 @@ const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
             "query",
             "proxy",
             "origin",
+            "write_size",
             "tls",
             "admission",
             "socket",
@@ -175,21 +182,21 @@ const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
 
 /// The files that may have an `impl Hub`. Other code gets an `ApplyContext` or a `LiveContext` instead.
 const HUB_IMPL_FILES: &[&str] = &[
-    "protocol/src/hub/checkpoint/mod.rs",
-    "protocol/src/hub/inspect/list.rs",
-    "protocol/src/hub/inspect/query.rs",
-    "protocol/src/hub/machine.rs",
+    "core/src/hub/checkpoint/mod.rs",
+    "core/src/hub/inspect/list.rs",
+    "core/src/hub/inspect/query.rs",
+    "core/src/hub/machine.rs",
 ];
 
-/// The protocol crate's dependencies. None may do I/O, block, read a clock or generate random numbers.
-const PROTOCOL_DEPENDENCIES: &[&str] = &[
+/// The core's dependencies. None may do I/O, block, read a clock or generate random numbers.
+const CORE_DEPENDENCIES: &[&str] = &[
     "blake3",
     "bytes",
     "indexmap",
     "itoa",
     "memchr",
     "minicbor",
-    "oncewire-common",
+    "oncewire-protocol",
     "parking_lot",
     "serde_json",
     "sha2",
@@ -200,8 +207,8 @@ const PROTOCOL_DEPENDENCIES: &[&str] = &[
     "xxhash-rust",
 ];
 
-/// The same for the common crate.
-const COMMON_DEPENDENCIES: &[&str] = &[
+/// The same for the protocol crate.
+const PROTOCOL_DEPENDENCIES: &[&str] = &[
     "base64",
     "bytes",
     "itoa",
@@ -321,8 +328,8 @@ fn check_imports(source_root: &str, allowed: &[(&str, &[&str])]) {
 #[test]
 fn imports_run_one_way() {
     check_imports("src/", GATEWAY_IMPORTS);
+    check_imports("core/src/", CORE_IMPORTS);
     check_imports("protocol/src/", PROTOCOL_IMPORTS);
-    check_imports("protocol/common/src/", COMMON_IMPORTS);
 }
 
 #[test]
@@ -335,12 +342,7 @@ fn modules_import_only_those_below_them() {
 
 #[test]
 fn files_have_no_import_cycles() {
-    for source_root in [
-        "src/",
-        "protocol/src/",
-        "protocol/common/src/",
-        "clients/rust/src/",
-    ] {
+    for source_root in ["src/", "core/src/", "protocol/src/", "clients/rust/src/"] {
         let cycles = cycles::modules_with_cycles(source_root);
         assert!(
             cycles.is_empty(),
@@ -352,7 +354,7 @@ fn files_have_no_import_cycles() {
 
 #[test]
 fn only_the_listed_files_implement_hub() {
-    let mut files = rust_files("protocol/src");
+    let mut files = rust_files("core/src");
     files.retain(|(file, text)| {
         production_lines(file, text)
             .any(|(_, line)| line.starts_with("impl") && names_word(line, "Hub"))
@@ -360,7 +362,7 @@ fn only_the_listed_files_implement_hub() {
     let files: Vec<&str> = files.iter().map(|(file, _)| file.as_str()).collect();
     assert_eq!(
         files, HUB_IMPL_FILES,
-        "add a feature in protocol/src/hub/features instead"
+        "add a feature in core/src/hub/features instead"
     );
 }
 
@@ -368,10 +370,10 @@ fn only_the_listed_files_implement_hub() {
 fn the_apply_side_and_the_features_see_only_their_context() {
     for (dir, banned) in [
         (
-            "protocol/src/hub/apply",
+            "core/src/hub/apply",
             &["Hub", "HubConfig", "LiveContext"][..],
         ),
-        ("protocol/src/hub/features", &["Hub"]),
+        ("core/src/hub/features", &["Hub"]),
     ] {
         for (file, text) in rust_files(dir) {
             for (number, line) in production_lines(&file, &text) {
@@ -387,7 +389,7 @@ fn the_apply_side_and_the_features_see_only_their_context() {
 /// reads the hub's rules.
 #[test]
 fn the_hub_reaches_features_through_hooks_and_routes() {
-    let list = fs::read_to_string(root().join("protocol/src/hub/features/mod.rs")).unwrap();
+    let list = fs::read_to_string(root().join("core/src/hub/features/mod.rs")).unwrap();
     let (_, list) = list.split_once("\nfeatures! {\n").unwrap();
     let mut patterns = Vec::new();
     for line in list.lines() {
@@ -404,7 +406,7 @@ fn the_hub_reaches_features_through_hooks_and_routes() {
         }
     }
 
-    let mut files = rust_files("protocol/src/hub");
+    let mut files = rust_files("core/src/hub");
     files.retain(|(file, text)| {
         let mut lines = production_lines(file, text);
         !file.contains("/features/")
@@ -414,22 +416,22 @@ fn the_hub_reaches_features_through_hooks_and_routes() {
     assert_eq!(
         files,
         [
-            "protocol/src/hub/commands.rs",
-            "protocol/src/hub/export.rs",
-            "protocol/src/hub/inspect/query.rs",
-            "protocol/src/hub/repair/definitions.rs",
-            "protocol/src/hub/repair/mod.rs",
-            "protocol/src/hub/repair/verdicts.rs",
-            "protocol/src/hub/requests/validation.rs",
+            "core/src/hub/commands.rs",
+            "core/src/hub/export.rs",
+            "core/src/hub/inspect/query.rs",
+            "core/src/hub/repair/definitions.rs",
+            "core/src/hub/repair/mod.rs",
+            "core/src/hub/repair/verdicts.rs",
+            "core/src/hub/requests/validation.rs",
         ],
-        "use a hook, or add a route in protocol/src/hub/features/routes.rs"
+        "use a hook, or add a route in core/src/hub/features/routes.rs"
     );
 }
 
 /// The hooks of `State` get no context, and the files that implement them must not need one either.
 #[test]
 fn hub_wide_state_sees_neither_sessions_nor_settings() {
-    for (file, text) in rust_files("protocol/src/hub/features") {
+    for (file, text) in rust_files("core/src/hub/features") {
         if !file.ends_with("/state.rs") {
             continue;
         }
@@ -456,9 +458,9 @@ fn dependencies(dir: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_protocol_crate_uses_no_io_clock_or_randomness() {
+fn the_core_and_the_protocol_use_no_io_clock_or_randomness() {
+    assert_eq!(dependencies("core"), CORE_DEPENDENCIES);
     assert_eq!(dependencies("protocol"), PROTOCOL_DEPENDENCIES);
-    assert_eq!(dependencies("protocol/common"), COMMON_DEPENDENCIES);
     let banned = [
         "std::net",
         "std::fs",
@@ -468,7 +470,7 @@ fn the_protocol_crate_uses_no_io_clock_or_randomness() {
         "HashMap",
         "HashSet",
     ];
-    for (file, text) in ["protocol/src", "protocol/common/src"]
+    for (file, text) in ["core/src", "protocol/src"]
         .into_iter()
         .flat_map(rust_files)
     {
@@ -488,12 +490,12 @@ fn the_protocol_crate_uses_no_io_clock_or_randomness() {
 fn the_rust_client_does_not_depend_on_the_servers_core() {
     let mut own = dependencies("clients/rust");
     own.retain(|name| name.starts_with("oncewire"));
-    assert_eq!(own, ["oncewire-common"]);
+    assert_eq!(own, ["oncewire-protocol"]);
 }
 
 #[test]
 fn the_checker_depends_on_no_oncewire_crate() {
-    let manifest: toml::Table = fs::read_to_string(root().join("tests/checker/Cargo.toml"))
+    let manifest: toml::Table = fs::read_to_string(root().join("tests/tools/checker/Cargo.toml"))
         .unwrap()
         .parse()
         .unwrap();
@@ -511,7 +513,7 @@ fn the_checker_depends_on_no_oncewire_crate() {
 
 #[test]
 fn files_stay_short() {
-    for dir in ["src", "protocol", "clients/rust", "tests"] {
+    for dir in ["src", "core", "protocol", "clients/rust", "tests"] {
         for (file, text) in rust_files(dir)
             .into_iter()
             .filter(|(file, _)| !file.ends_with("/generated.rs"))
@@ -524,14 +526,9 @@ fn files_stay_short() {
 
 #[test]
 fn the_source_has_no_todo_markers() {
-    for (file, text) in [
-        "src",
-        "protocol/src",
-        "protocol/common/src",
-        "clients/rust/src",
-    ]
-    .into_iter()
-    .flat_map(rust_files)
+    for (file, text) in ["src", "core/src", "protocol/src", "clients/rust/src"]
+        .into_iter()
+        .flat_map(rust_files)
     {
         for (line, number) in text.lines().zip(1..) {
             for marker in ["TODO", "FIXME", "XXX"] {

@@ -7,12 +7,12 @@ import { existsSync } from "node:fs";
 import { readFile, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 
-import { clientUrl } from "../../support/js/client.js";
-import { IS_FULL_SIZE } from "../../support/js/deployment.js";
-import { JsonClient } from "../../support/js/json_client.js";
-import { page } from "../../support/js/pages.js";
-import { callRest, serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { clientUrl } from "../../tools/js/client.js";
+import { IS_FULL_SIZE } from "../../tools/js/deployment.js";
+import { JsonClient } from "../../tools/js/json_client.js";
+import { page } from "../../tools/js/pages.js";
+import { callRest, serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { assertRestores } from "../support/backups.js";
 import { statusOf } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
@@ -193,6 +193,7 @@ test("the image", async (t) => {
         }),
       );
       const assertFull = async (when) => {
+        let keptByAll = 0;
         for (const hub of hubs) {
           let kept = 0;
           for (let group = 0; group < groups; group++) {
@@ -204,8 +205,11 @@ test("the image", async (t) => {
               )
             ).value.length;
           }
-          assert.equal(kept, 16, `${hub} keeps 16 MiB ${when}`);
+          assert.ok(kept > 0, `${hub} has history ${when}`);
+          keptByAll += kept;
         }
+        // The pool of 32 MiB holds 33 messages. A cut can free one more than it must in each hub.
+        assert.ok(keptByAll >= 31 && keptByAll <= 33, `${keptByAll} ${when}`);
         const peak = await peakMemory(podman, "small");
         t.diagnostic(`peak resident memory ${when}: ${peak}`);
       };

@@ -4,7 +4,7 @@
 import { rm } from "node:fs/promises";
 import { test } from "node:test";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { assertImageWorks } from "../support/chroot.js";
 import { build } from "../support/dockerfile.js";
 

@@ -4,9 +4,9 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client } from "../../support/js/client.js";
-import { RawClient } from "../../support/js/raw_client.js";
-import { sleep } from "../../support/js/waiting.js";
+import { Client } from "../../tools/js/client.js";
+import { RawClient } from "../../tools/js/raw_client.js";
+import { sleep } from "../../tools/js/waiting.js";
 import { GatewayContainer } from "../support/container.js";
 import { watchReconnects } from "../support/crowd.js";
 import { PROXIES, SampleProxy } from "../support/proxies.js";

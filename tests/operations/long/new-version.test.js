@@ -11,11 +11,11 @@ import net from "node:net";
 import readline from "node:readline";
 import { test } from "node:test";
 
-import { Deployment } from "../../support/js/deployment.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { binary, repositoryFile } from "../../support/js/processes.js";
-import { callRest, fetchRest } from "../../support/js/service.js";
-import { until, within } from "../../support/js/waiting.js";
+import { Deployment } from "../../tools/js/deployment.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { binary, repositoryFile } from "../../tools/js/processes.js";
+import { callRest, fetchRest } from "../../tools/js/service.js";
+import { until, within } from "../../tools/js/waiting.js";
 import { rollingRestart } from "../support/crowd.js";
 import { run, temporaryFolder } from "../support/programs.js";
 

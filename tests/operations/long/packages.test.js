@@ -5,8 +5,8 @@ import { cp } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { page } from "../../support/js/pages.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { page } from "../../tools/js/pages.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { assertImageWorks } from "../support/chroot.js";
 import { IMAGE } from "../support/dockerfile.js";
 import { Machine } from "../support/machine.js";
@@ -31,6 +31,7 @@ assert.ok(
 
 const GUIDE = page("docs/operations/deploy.md");
 const BACKUPS = page("docs/operations/backups.md");
+const KEYS = page("docs/operations/keys.md");
 const NAMES = readFileSync(`${PACKAGES}/SHA256SUMS`, "utf8").match(
   /oncewire.*/g,
 );
@@ -149,12 +150,13 @@ test("an operator follows the guide with the Debian package", async (t) => {
 
   await t.test("rotate the key", async () => {
     const [oldKey, pid] = [await sh(`echo ${currentKey}`), await mainPid()];
-    const newKey = (await follow("tee /etc/oncewire/secondary-key")).split(
+    const step = (words) => sh(KEYS.block("sh", words));
+    const [newKey] = (await step("tee /etc/oncewire/secondary-key")).split(
       "\n",
-    )[0];
+    );
     for (const key of [newKey, oldKey])
       await until(`oncewire send lobby x ${connect(key)}`);
-    await follow("cp /etc/oncewire/secondary-key");
+    await step("cp /etc/oncewire/secondary-key");
     await until(`! oncewire send lobby x ${connect(oldKey)}`);
     await assertSessionLives("rotated");
     assert.equal(await mainPid(), pid);

@@ -21,8 +21,8 @@ import { after, before, describe, test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { promisify } from "node:util";
 
-import { page } from "../support/js/pages.js";
-import { binary, repositoryFile } from "../support/js/processes.js";
+import { page } from "../../tools/js/pages.js";
+import { binary, repositoryFile } from "../../tools/js/processes.js";
 
 const [INSTALL, GUIDE] = [
   "docs/tutorials/install.md",
@@ -32,7 +32,7 @@ const [ARCHIVE] = /\S+\.tgz/.exec(INSTALL.block("sh", "npm install"));
 const VERSION_LINE = /^oncewire \d+\.\d+\.\d+/m;
 /** The other package managers, by their programs in node_modules. */
 const MANAGERS = {
-  pnpm: "pnpm/bin/pnpm.cjs",
+  pnpm: "pnpm/bin/pnpm.mjs",
   "yarn-1": "yarn/bin/yarn.js",
   "yarn-4": "@yarnpkg/cli-dist/bin/yarn.js",
 };
@@ -48,7 +48,7 @@ const env = {
   ...process.env,
   NODE_TEST_CONTEXT: undefined,
   PATH: path.join(home, "commands"),
-  PIP_CONSTRAINT: repositoryFile("tests/sdk/python/requirements.txt"),
+  PIP_CONSTRAINT: repositoryFile("tests/clients/azure/python/requirements.txt"),
   PIP_DISABLE_PIP_VERSION_CHECK: "1",
   npm_config_audit: "false",
   npm_config_prefer_offline: "true",
@@ -108,7 +108,7 @@ describe("the packages", { concurrency: true }, () => {
   test("npm", async (t) => {
     const { cwd, run, paste, read } = folder("javascript");
     await mkdir(cwd);
-    const sample = GUIDE.block("js");
+    const sample = GUIDE.block("js", "WebPubSubClient");
     const commands = GUIDE.block("sh", "chat.test.mjs");
 
     await t.test("a first test passes", async () => {
@@ -154,7 +154,7 @@ describe("the packages", { concurrency: true }, () => {
     await cp(here("javascript"), cwd, { recursive: true });
     for (const name of ["gateway_log", "waiting"]) {
       await cp(
-        repositoryFile(`tests/support/js/${name}.js`),
+        repositoryFile(`tests/tools/js/${name}.js`),
         `${cwd}/${name}.mjs`,
       );
     }
@@ -240,7 +240,7 @@ describe("the packages", { concurrency: true }, () => {
     });
     await t.test("pytest-xdist", async () => {
       await cp(here("python"), cwd, { recursive: true });
-      await cp(repositoryFile("tests/support/python"), cwd, {
+      await cp(repositoryFile("tests/tools/python"), cwd, {
         recursive: true,
       });
       await paste(
@@ -321,5 +321,7 @@ describe("from a Git URL", () => {
 });
 
 test("every code block of the guide is tested", () => {
+  // tests/docs/samples/publishing.js runs this one, because it needs the built TypeScript client.
+  GUIDE.block("js", "OncewireClient");
   assert.deepEqual(GUIDE.leftOut(), []);
 });

@@ -5,10 +5,10 @@ import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import path from "node:path";
 
-import { clientUrl } from "../../support/js/client.js";
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { JsonClient } from "../../support/js/json_client.js";
-import { binary } from "../../support/js/processes.js";
+import { clientUrl } from "../../tools/js/client.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { JsonClient } from "../../tools/js/json_client.js";
+import { binary } from "../../tools/js/processes.js";
 import { NATS_SERVER } from "./container.js";
 import { Daemon, defer, temporaryFolder } from "./programs.js";
 

@@ -3,7 +3,7 @@
  */
 import assert from "node:assert/strict";
 
-import { fetchRest } from "../../support/js/service.js";
+import { fetchRest } from "../../tools/js/service.js";
 
 /** `backUp` is called while `gateway` runs. `restore` must stop it, restore that backup, and start it again. */
 export async function assertRestores(gateway, { backUp, restore }) {

@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { chmod, mkdir, writeFile } from "node:fs/promises";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
 import { GatewayContainer } from "./container.js";
 import { rollingRestart } from "./crowd.js";
 import { IMAGE } from "./dockerfile.js";

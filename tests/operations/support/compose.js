@@ -3,8 +3,8 @@
  */
 import { readFileSync } from "node:fs";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { Container, GatewayContainer, NATS_SERVER } from "./container.js";
 import { ownAddress, run } from "./programs.js";
 

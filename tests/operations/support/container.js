@@ -6,14 +6,14 @@ import assert from "node:assert/strict";
 import { mkdir, writeFile } from "node:fs/promises";
 import path from "node:path";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { binary, repositoryFile } from "../../support/js/processes.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { binary, repositoryFile } from "../../tools/js/processes.js";
 import { IMAGE } from "./dockerfile.js";
 import { Daemon, ownAddress, run, temporaryFolder } from "./programs.js";
 
 export const NATS_SERVER =
   process.env.ONCEWIRE_NATS_SERVER ??
-  repositoryFile("tests/nats/.venv/bin/nats-server");
+  repositoryFile("tests/tools/nats/.venv/bin/nats-server");
 
 /** The status of a GET, or undefined if nobody answers. */
 export async function statusOf(url) {

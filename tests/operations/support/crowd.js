@@ -4,8 +4,8 @@
 import assert from "node:assert/strict";
 import { subscribe } from "node:diagnostics_channel";
 
-import { Client, NO_RETRIES } from "../../support/js/client.js";
-import { inParallel, sleep, until } from "../../support/js/waiting.js";
+import { Client, NO_RETRIES } from "../../tools/js/client.js";
+import { inParallel, sleep, until } from "../../tools/js/waiting.js";
 import { defer } from "./programs.js";
 
 /** A list that gets the time of each attempt to resume a session at `via`. The official client has no event for that. */

@@ -6,7 +6,7 @@ import { readFileSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
 import path from "node:path";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { run } from "./programs.js";
 
 /** `[instruction, text]` of each step. */

@@ -11,8 +11,8 @@ import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 import { createSecureContext } from "node:tls";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { until, within } from "../../support/js/waiting.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { until, within } from "../../tools/js/waiting.js";
 import { defer } from "./programs.js";
 
 /** It is shared, because creating one for each connection is slow. */
@@ -190,6 +190,8 @@ export class HttpClient {
       .on("line", (line) => lines.push(line))
       .on("error", () => {});
     await until("the start of the events", () => lines.includes(""));
+    assert.ok(lines.includes("event: start"), lines.join("\n"));
+    lines.splice(0, lines.indexOf("") + 1);
     const next = async () => {
       const line = await until("an event", () =>
         lines.find((line) => line.startsWith("data:")),

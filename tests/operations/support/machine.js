@@ -4,9 +4,9 @@
 import { existsSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 
-import { GatewayLog } from "../../support/js/gateway_log.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { sleep } from "../../support/js/waiting.js";
+import { GatewayLog } from "../../tools/js/gateway_log.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { sleep } from "../../tools/js/waiting.js";
 import { Daemon, defer, run, temporaryFolder } from "./programs.js";
 
 const DEBIAN = repositoryFile("target/operations/debian");

@@ -6,8 +6,8 @@ import dns from "node:dns";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { serviceOf } from "../../support/js/service.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { serviceOf } from "../../tools/js/service.js";
 
 const STRANGER = "another-gateway";
 

@@ -5,9 +5,9 @@
 import { cp, mkdir, writeFile } from "node:fs/promises";
 import path from "node:path";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { GatewayLog } from "../../support/js/gateway_log.js";
-import { binary, repositoryFile } from "../../support/js/processes.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { GatewayLog } from "../../tools/js/gateway_log.js";
+import { binary, repositoryFile } from "../../tools/js/processes.js";
 import { LAST_STAGE } from "./dockerfile.js";
 import { Daemon, defer, run, temporaryFolder } from "./programs.js";
 
@@ -130,8 +130,11 @@ async function writeContext(context) {
   await mkdir(`${context}/empty`);
   await run("strip", ["-o", `${image}/usr/bin/oncewire`, binary("oncewire")]);
   const { stdout } = await run("ldd", [binary("oncewire")], { check: false });
-  for (const library of stdout.match(/\/\S+/g) ?? [])
-    await cp(library, path.join(image, library), { dereference: true });
+  for (const [, arrow, library] of stdout.matchAll(/(=> )?(\/\S+)/g)) {
+    // The image has no ld.so.cache, so its loader searches only the standard folders. The loader itself has no arrow.
+    const target = arrow ? `/usr/lib/${path.basename(library)}` : library;
+    await cp(library, path.join(image, target), { dereference: true });
+  }
   await writeFile(
     `${context}/Dockerfile`,
     `FROM scratch AS build\nCOPY . /\n${LAST_STAGE}\n`,

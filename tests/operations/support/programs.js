@@ -8,9 +8,9 @@ import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 
-import { GatewayLog } from "../../support/js/gateway_log.js";
-import { repositoryFile, startCommand } from "../../support/js/processes.js";
-import { until, within } from "../../support/js/waiting.js";
+import { GatewayLog } from "../../tools/js/gateway_log.js";
+import { repositoryFile, startCommand } from "../../tools/js/processes.js";
+import { until, within } from "../../tools/js/waiting.js";
 
 /** Debian puts servers into sbin, which is not on a user's path. `tests/run` fills the last folder. */
 const FOLDERS = [

@@ -3,7 +3,7 @@
  */
 import { readFile, writeFile } from "node:fs/promises";
 
-import { repositoryFile } from "../../support/js/processes.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { statusOf } from "./container.js";
 import { Daemon, ownAddress, run, temporaryFolder } from "./programs.js";
 

@@ -4,9 +4,9 @@
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 
-import { IS_FULL_SIZE } from "../../support/js/deployment.js";
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { binary } from "../../support/js/processes.js";
+import { IS_FULL_SIZE } from "../../tools/js/deployment.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { binary } from "../../tools/js/processes.js";
 import { Container, NATS_SERVER, singleNats } from "./container.js";
 import { Daemon, ownAddress, temporaryFolder } from "./programs.js";
 

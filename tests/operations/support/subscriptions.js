@@ -3,11 +3,11 @@
  */
 import assert from "node:assert/strict";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { JsonClient } from "../../support/js/json_client.js";
-import { binary } from "../../support/js/processes.js";
-import { serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { JsonClient } from "../../tools/js/json_client.js";
+import { binary } from "../../tools/js/processes.js";
+import { serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { run } from "./programs.js";
 
 /** Runs `oncewire subscription` against `gateway.endpoint`, and returns its output. */

@@ -4,10 +4,10 @@
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { JsonClient, refusal } from "../../support/js/json_client.js";
-import { fetchRest } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { JsonClient, refusal } from "../../tools/js/json_client.js";
+import { fetchRest } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 
 /** Only the first site has these. A file alone deletes no history, so the others show that the hub's rules have come along. */
 export const RULES = `message_id_window_seconds = 86400\nhistory = [{ groups = "news", messages_max = 10000 }]\n`;

@@ -4,9 +4,9 @@ import { writeFile } from "node:fs/promises";
 import http from "node:http";
 import { test } from "node:test";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { binary } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { binary } from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { ADMIN_KEY, AdminGateway, HOSTILE, publish } from "../support/admin.js";
 import { Daemon, run } from "../support/programs.js";
 import {

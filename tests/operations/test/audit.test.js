@@ -5,9 +5,9 @@ import assert from "node:assert/strict";
 import http from "node:http";
 import { test } from "node:test";
 
-import { SECONDARY_ACCESS_KEY } from "../../support/js/gateway.js";
-import { binary } from "../../support/js/processes.js";
-import { serviceOf } from "../../support/js/service.js";
+import { SECONDARY_ACCESS_KEY } from "../../tools/js/gateway.js";
+import { binary } from "../../tools/js/processes.js";
+import { serviceOf } from "../../tools/js/service.js";
 import { ADMIN_KEY, AdminGateway, HOSTILE } from "../support/admin.js";
 import { run, temporaryFolder } from "../support/programs.js";
 import { subscriptionCommand } from "../support/subscriptions.js";

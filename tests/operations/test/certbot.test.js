@@ -7,11 +7,11 @@ import { mkdir, stat, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import tls from "node:tls";
 
-import { certificate } from "../../support/js/certificates.js";
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { page } from "../../support/js/pages.js";
-import { freePort } from "../../support/js/ports.js";
-import { binary } from "../../support/js/processes.js";
+import { certificate } from "../../tools/js/certificates.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { page } from "../../tools/js/pages.js";
+import { freePort } from "../../tools/js/ports.js";
+import { binary } from "../../tools/js/processes.js";
 import {
   Daemon,
   needs,

@@ -5,8 +5,8 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, test } from "node:test";
 
-import { page } from "../../support/js/pages.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { page } from "../../tools/js/pages.js";
+import { repositoryFile } from "../../tools/js/processes.js";
 import { assertRestores } from "../support/backups.js";
 import { composeConfig, composeUp } from "../support/compose.js";
 import {

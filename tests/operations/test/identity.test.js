@@ -16,15 +16,15 @@ import {
   logged,
   restStatus,
   urlWith,
-} from "../../support/js/bearer.js";
-import { clientUrl } from "../../support/js/client.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { Issuer, newKey, publicPart } from "../../support/js/issuer.js";
-import { JsonClient } from "../../support/js/json_client.js";
-import { page } from "../../support/js/pages.js";
-import { freePort } from "../../support/js/ports.js";
-import { binary } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+} from "../../tools/js/bearer.js";
+import { clientUrl } from "../../tools/js/client.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { Issuer, newKey, publicPart } from "../../tools/js/issuer.js";
+import { JsonClient } from "../../tools/js/json_client.js";
+import { page } from "../../tools/js/pages.js";
+import { freePort } from "../../tools/js/ports.js";
+import { binary } from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { AdminGateway } from "../support/admin.js";
 import { Daemon, needs, run, temporaryFolder } from "../support/programs.js";
 

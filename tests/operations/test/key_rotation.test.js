@@ -9,12 +9,12 @@ import http from "node:http";
 import path from "node:path";
 import { test } from "node:test";
 
-import { clientUrl } from "../../support/js/client.js";
-import { JsonClient, refusal } from "../../support/js/json_client.js";
-import { page } from "../../support/js/pages.js";
-import { binary } from "../../support/js/processes.js";
-import { serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { clientUrl } from "../../tools/js/client.js";
+import { JsonClient, refusal } from "../../tools/js/json_client.js";
+import { page } from "../../tools/js/pages.js";
+import { binary } from "../../tools/js/processes.js";
+import { serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import { Daemon, defer, temporaryFolder } from "../support/programs.js";
 

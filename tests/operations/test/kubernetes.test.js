@@ -7,9 +7,9 @@ import { readFile, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { sleep } from "../../support/js/waiting.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { sleep } from "../../tools/js/waiting.js";
 import { assertRestores } from "../support/backups.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
 import { assertNamesWork } from "../support/names.js";
@@ -334,6 +334,11 @@ test(
     });
   },
 );
+
+test("a gateway's container has a memory limit", async () => {
+  for (const name of ["single", "cluster"])
+    assert.match(await manifest(name), /limits:\n +memory: 1Gi\n/);
+});
 
 test("the chart annotates only the public Service", needs("helm"), async () => {
   const serviceAnnotations = { "example.com/idle-timeout": "60" };

@@ -8,12 +8,12 @@ import { mkdir, rm, writeFile } from "node:fs/promises";
 import http from "node:http";
 import { test } from "node:test";
 
-import { certificate } from "../../support/js/certificates.js";
-import { ACCESS_KEY } from "../../support/js/gateway.js";
-import { JsonClient, refusal } from "../../support/js/json_client.js";
-import { binary, repositoryFile } from "../../support/js/processes.js";
-import { serviceOf } from "../../support/js/service.js";
-import { hangTimeoutMs, sleep } from "../../support/js/waiting.js";
+import { certificate } from "../../tools/js/certificates.js";
+import { ACCESS_KEY } from "../../tools/js/gateway.js";
+import { JsonClient, refusal } from "../../tools/js/json_client.js";
+import { binary, repositoryFile } from "../../tools/js/processes.js";
+import { serviceOf } from "../../tools/js/service.js";
+import { hangTimeoutMs, sleep } from "../../tools/js/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import {
   Daemon,

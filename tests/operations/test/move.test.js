@@ -6,8 +6,8 @@ import assert from "node:assert/strict";
 import { existsSync, readdirSync } from "node:fs";
 import { test } from "node:test";
 
-import { IS_FULL_SIZE } from "../../support/js/deployment.js";
-import { sleep } from "../../support/js/waiting.js";
+import { IS_FULL_SIZE } from "../../tools/js/deployment.js";
+import { sleep } from "../../tools/js/waiting.js";
 import { temporaryFolder } from "../support/programs.js";
 import { outputOf, Site, startNats } from "../support/sites.js";
 import { RULES, Workload } from "../support/workload.js";

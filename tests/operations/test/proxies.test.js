@@ -6,10 +6,10 @@ import http from "node:http";
 import https from "node:https";
 import { describe, test } from "node:test";
 
-import { Application } from "../../support/js/application.js";
-import { clientUrl } from "../../support/js/client.js";
-import { serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { Application } from "../../tools/js/application.js";
+import { clientUrl } from "../../tools/js/client.js";
+import { serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
 import { defer, needs, ownAddress } from "../support/programs.js";

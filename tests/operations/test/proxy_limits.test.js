@@ -6,15 +6,15 @@ import { randomBytes } from "node:crypto";
 import { createRequire } from "node:module";
 import { describe, test } from "node:test";
 
-import { repositoryFile } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { until } from "../../tools/js/waiting.js";
 import { GatewayContainer } from "../support/container.js";
 import { HttpClient } from "../support/http_client.js";
 import { needs } from "../support/programs.js";
 import { SAMPLES, SampleProxy } from "../support/proxies.js";
 
 const { Receiver, Sender } = createRequire(
-  repositoryFile("tests/support/js/package.json"),
+  repositoryFile("tests/tools/js/package.json"),
 )("ws");
 
 const HEAD_BYTES_MAX = 64 * 1024;

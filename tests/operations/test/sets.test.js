@@ -8,10 +8,10 @@ import net from "node:net";
 import { createInterface } from "node:readline";
 import { test } from "node:test";
 
-import { Client, clientUrl, NO_RETRIES } from "../../support/js/client.js";
-import { repositoryFile } from "../../support/js/processes.js";
-import { fetchRest, serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { Client, clientUrl, NO_RETRIES } from "../../tools/js/client.js";
+import { repositoryFile } from "../../tools/js/processes.js";
+import { fetchRest, serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
 import { defer, needs, run } from "../support/programs.js";
 import { SampleProxy } from "../support/proxies.js";

@@ -7,7 +7,7 @@ import { readFileSync } from "node:fs";
 import { appendFile, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 
-import { binary, repositoryFile } from "../../support/js/processes.js";
+import { binary, repositoryFile } from "../../tools/js/processes.js";
 import { Container, statusOf } from "../support/container.js";
 import { Daemon, needs, run, temporaryFolder } from "../support/programs.js";
 

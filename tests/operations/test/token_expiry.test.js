@@ -5,19 +5,19 @@ import assert from "node:assert/strict";
 import { after, describe, test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
-import { Application } from "../../support/js/application.js";
-import { clientStatus, keysFetched, urlWith } from "../../support/js/bearer.js";
-import { ALL_GROUPS, Client, clientUrl } from "../../support/js/client.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { Issuer, now } from "../../support/js/issuer.js";
+import { Application } from "../../tools/js/application.js";
+import { clientStatus, keysFetched, urlWith } from "../../tools/js/bearer.js";
+import { ALL_GROUPS, Client, clientUrl } from "../../tools/js/client.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { Issuer, now } from "../../tools/js/issuer.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
-} from "../../support/js/json_client.js";
-import { page } from "../../support/js/pages.js";
-import { serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+} from "../../tools/js/json_client.js";
+import { page } from "../../tools/js/pages.js";
+import { serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 import { AdminGateway } from "../support/admin.js";
 
 const REASON = "The access token has expired.";

@@ -11,9 +11,9 @@ import { test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { binary } from "../../support/js/processes.js";
-import { hangTimeoutMs, until } from "../../support/js/waiting.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { binary } from "../../tools/js/processes.js";
+import { hangTimeoutMs, until } from "../../tools/js/waiting.js";
 import {
   Daemon,
   needs,

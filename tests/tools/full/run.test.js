@@ -7,8 +7,8 @@ import os from "node:os";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 
-import { repositoryFile } from "../support/js/processes.js";
-import { until } from "../support/js/waiting.js";
+import { repositoryFile } from "../js/processes.js";
+import { until } from "../js/waiting.js";
 
 const STEPS = `#!/bin/sh
 [ $# = 1 ] || exec printf '%s\\n' first part-1 part-2
@@ -20,9 +20,13 @@ class Repository {
   constructor(t) {
     this.folder = fs.mkdtempSync(`${os.tmpdir()}/oncewire-full-`);
     t.after(() => fs.rmSync(this.folder, { recursive: true }));
-    for (const file of ["tests/run", "tests/full/run", "tests/full/first-seed"])
+    for (const file of [
+      "tests/run",
+      "tests/tools/full/run",
+      "tests/tools/full/first-seed",
+    ])
       fs.cpSync(repositoryFile(file), `${this.folder}/${file}`);
-    this.write("tests/full/steps", STEPS);
+    this.write("tests/tools/full/steps", STEPS);
     fs.mkdirSync(`${this.folder}/bin`);
     this.env = {
       ...process.env,
@@ -205,8 +209,8 @@ test("the summary has the command that repeats a failure with its seed", async (
 test("the real steps pass on the seeds of their date, and none of the next", (t) => {
   const repository = new Repository(t);
   repository.write(
-    "tests/full/steps",
-    fs.readFileSync(repositoryFile("tests/full/steps")),
+    "tests/tools/full/steps",
+    fs.readFileSync(repositoryFile("tests/tools/full/steps")),
   );
   // The steps are found among the repository's files, but they build and test nothing.
   repository.write(
@@ -227,16 +231,16 @@ test("the real steps pass on the seeds of their date, and none of the next", (t)
     "python-fleet": /seed 208190000$/,
   };
   for (const [step, output] of Object.entries(expected)) {
-    assert.match(repository.shell(`tests/full/steps ${step}`), output);
+    assert.match(repository.shell(`tests/tools/full/steps ${step}`), output);
   }
   assert.match(
-    repository.shell("ONCEWIRE_SEED=7 tests/full/steps worlds-0"),
+    repository.shell("ONCEWIRE_SEED=7 tests/tools/full/steps worlds-0"),
     /--from 7$/,
   );
 });
 
 test("each real step has a name of its own", () => {
-  const steps = repositoryFile("tests/full/steps");
+  const steps = repositoryFile("tests/tools/full/steps");
   const names = execFileSync(steps, { encoding: "utf8" }).trim().split("\n");
   assert.ok(names.includes("js-fleet"));
   assert.deepEqual(names, [...new Set(names)]);

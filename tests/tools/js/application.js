@@ -1,5 +1,5 @@
 /**
- * Controls the application behind a gateway's event handlers. A real process (`support/application_process.js`)
+ * Controls the application behind a gateway's event handlers. A real process (`application_process.js`)
  * receives the requests, and the test chooses the responses through this module.
  */
 import assert from "node:assert/strict";
@@ -42,7 +42,7 @@ export class Application {
     application.errors = [];
     application.answers = {};
     application.past = new Set();
-    const script = repositoryFile("tests/support/js/application_process.js");
+    const script = repositoryFile("tests/tools/js/application_process.js");
     const onLine = (stream, line) => {
       if (stream === "stdout") application.#hear(JSON.parse(line));
       else application.errors.push(line);

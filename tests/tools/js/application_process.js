@@ -1,6 +1,6 @@
 /**
  * An Express application with the official middleware, in its own process. It prints each request as a JSON line,
- * and reads the response from a later input line. `support/application.js` controls it.
+ * and reads the response from a later input line. `application.js` controls it.
  *
  * The arguments are its hubs. Events of a hub that ends in `!` are answered at once, and only counted.
  */

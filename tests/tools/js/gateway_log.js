@@ -1,6 +1,6 @@
 /**
  * A gateway's output. A panic in it fails the test, and so does an ERROR that the test has not declared.
- * tests/packages copies this file, so it imports only Node's modules.
+ * tests/operations/packages copies this file, so it imports only Node's modules.
  */
 import { afterEach } from "node:test";
 import { stripVTControlCharacters } from "node:util";

@@ -29,18 +29,12 @@ export function newKey(alg = "ES256", modulusLength = 2048) {
     alg.slice(0, 2)
   ];
   const namedCurve = { ES384: "P-384", ES512: "P-521" }[alg] ?? "P-256";
-  // By way of PEM, because Node 20 can deadlock when it exports a key object that it has just generated.
-  const privateKeyEncoding = { type: "pkcs8", format: "pem" };
   const { privateKey } = generateKeyPairSync(type, {
     modulusLength,
     namedCurve,
-    privateKeyEncoding,
+    privateKeyEncoding: { format: "jwk" },
   });
-  return {
-    ...createPrivateKey(privateKey).export({ format: "jwk" }),
-    alg,
-    kid: randomUUID(),
-  };
+  return { ...privateKey, alg, kid: randomUUID() };
 }
 
 /** The public part of a JWK, with its id and without its algorithm. */
@@ -60,7 +54,7 @@ async function startServer() {
   // The gateways that start from now on inherit this.
   process.env.SSL_CERT_FILE = authority.file;
   const lines = [];
-  const script = repositoryFile("tests/support/js/issuer_process.js");
+  const script = repositoryFile("tests/tools/js/issuer_process.js");
   const { child } = startCommand(process.execPath, [script, file, keyFile], {
     onLine: (_, line) => lines.push(line),
   });

@@ -31,6 +31,8 @@ export class Link {
   /** The numbers of connections that it has accepted and refused. */
   accepted = 0;
   refused = 0;
+  /** The link's own end of its newest connection to `upstream`. */
+  upstreamSocket;
   #sockets = new Set();
 
   /** Opens a link to `upstream`, which is `host:port`. It ends after test `t`. */
@@ -83,6 +85,7 @@ export class Link {
     const { hostname, port } = new URL(`http://${this.upstream}`);
     const server = net.connect({ host: hostname, port, allowHalfOpen: true });
     server.on("error", () => {});
+    this.upstreamSocket = server;
     for (const socket of [client, server]) {
       socket.setNoDelay();
       this.#sockets.add(socket);

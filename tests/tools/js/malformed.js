@@ -1,5 +1,5 @@
 /**
- * Messages that a sample does not expect. Each line of tests/support/malformed.txt is a JSON value, which takes the place
+ * Messages that a sample does not expect. Each line of tests/tools/malformed.txt is a JSON value, which takes the place
  * of a whole message and of each of its fields. clients/python/tests/malformed.py makes the same messages.
  */
 import assert from "node:assert/strict";
@@ -9,10 +9,7 @@ import { JSON_SUBPROTOCOL, JsonClient } from "./json_client.js";
 import { repositoryFile } from "./processes.js";
 import { until } from "./waiting.js";
 
-const LIST = readFileSync(
-  repositoryFile("tests/support/malformed.txt"),
-  "utf8",
-);
+const LIST = readFileSync(repositoryFile("tests/tools/malformed.txt"), "utf8");
 const VALUES = [...LIST.trim().split("\n"), `"${"x".repeat(50_000)}"`];
 const HOLE = "@hole";
 

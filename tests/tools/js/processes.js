@@ -30,7 +30,7 @@ process.on("exit", () => {
 export function python() {
   return (
     process.env.ONCEWIRE_PYTHON ??
-    path.join(repository, "tests/sdk/python/.venv/bin/python")
+    path.join(repository, "tests/clients/azure/python/.venv/bin/python")
   );
 }
 

@@ -165,7 +165,7 @@ export class Reader {
 
 /** The scripts that stand in for the documented commands. */
 function commands(reader) {
-  const nodeModules = repositoryFile("tests/support/js/node_modules");
+  const nodeModules = repositoryFile("tests/tools/js/node_modules");
   const gateway = binary("oncewire");
   return {
     // `dev` and `token` have a default port, which other test runs may be using.
@@ -175,7 +175,7 @@ send|listen|revoke|subscription) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port}
 token) export ONCEWIRE_PUBLIC_URL=http://127.0.0.1:${reader.port} ;;
 esac
 exec "${gateway}" "$@"`,
-    websocat: `exec "${process.execPath}" "${repositoryFile("tests/support/js/websocat.js")}" "$@"`,
+    websocat: `exec "${process.execPath}" "${repositoryFile("tests/tools/js/websocat.js")}" "$@"`,
     cargo: `[ "$*" != "run -- dev" ] || exec oncewire dev
 [ "$*" = "install --locked --path ." ]`,
     npm: `case "$1" in
@@ -200,7 +200,7 @@ cat > .venv/bin/pip <<'PIP'
 set -eu
 [ "$1" = install ]
 shift
-for package in "$@"; do grep -qx "$package" "${repositoryFile("tests/sdk/python/requirements.in")}"; done
+for package in "$@"; do grep -qx "$package" "${repositoryFile("tests/clients/azure/python/requirements.in")}"; done
 PIP
 chmod +x .venv/bin/python .venv/bin/pip`,
   };

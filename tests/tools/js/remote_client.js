@@ -13,7 +13,9 @@ export class RemoteClient {
   /** Connects the `"sync"` or `"async"` client of Python. `token` are the claims; it is closed after test `t`. */
   static async python(t, via, kind, token = {}) {
     const env = {
-      PYTHONPATH: path.dirname(repositoryFile("tests/sdk/python/support")),
+      PYTHONPATH: path.dirname(
+        repositoryFile("tests/clients/azure/python/support"),
+      ),
     };
     const url = await clientUrl(via.endpoint, token);
     return RemoteClient.#connect(
@@ -29,7 +31,7 @@ export class RemoteClient {
   static async javascript(t, via, token = {}) {
     const url = await clientUrl(via.endpoint, token);
     return RemoteClient.#connect(t, via, process.execPath, [
-      repositoryFile("tests/support/js/participant.js"),
+      repositoryFile("tests/tools/js/participant.js"),
       url,
     ]);
   }

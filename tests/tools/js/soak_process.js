@@ -1,5 +1,5 @@
 /**
- * The official client in `oncewire-soak --cluster`. Arguments: URL, hub, group. `tests/soak/src/cluster/official.rs` says
+ * The official client in `oncewire-soak --cluster`. Arguments: URL, hub, group. `tests/faults/soak/src/cluster/official.rs` says
  * what it reads and writes.
  */
 import readline from "node:readline";

@@ -1,5 +1,5 @@
-/** The official client's classes, by version. On Node 20, npm picks 1.0.4 unless 1.1.0 is named. */
+/** The official client's classes, by version. Tests that name no version use the latest. */
 import { WebPubSubClient } from "@azure/web-pubsub-client";
-import { WebPubSubClient as NewestClient } from "web-pubsub-client-1.1";
+import { WebPubSubClient as OlderClient } from "web-pubsub-client-1.0";
 
-export const VERSIONS = { "1.0.4": WebPubSubClient, "1.1.0": NewestClient };
+export const VERSIONS = { "1.0.4": OlderClient, "1.1.0": WebPubSubClient };

@@ -221,7 +221,7 @@ impl Gateway {
 
 /// Leaves a gateway in this process descriptors for only `count` sockets.
 pub fn limit_sockets(config: &mut Config, count: usize) {
-    config.limits.sockets_max = Some(count);
+    config.limits.socket_slots = Some(count);
     // A hub on disk would take some of them.
     config.store = oncewire::config::Store::Memory;
 }

@@ -17,7 +17,7 @@ pub struct HttpRequest {
     method: &'static str,
     path: String,
     headers: Vec<(String, String)>,
-    body: String,
+    body: Vec<u8>,
     tls: Option<TlsClient>,
     keeps_alive: bool,
 }
@@ -49,7 +49,7 @@ impl HttpRequest {
             method,
             path: path.to_owned(),
             headers,
-            body: String::new(),
+            body: Vec::new(),
             tls: None,
             keeps_alive: false,
         }
@@ -69,7 +69,12 @@ impl HttpRequest {
     }
 
     /// Sets the body.
-    pub fn body(mut self, body: impl Into<String>) -> Self {
+    pub fn body(self, body: impl Into<String>) -> Self {
+        self.bytes(body.into())
+    }
+
+    /// Sets a body that need not be UTF-8.
+    pub fn bytes(mut self, body: impl Into<Vec<u8>>) -> Self {
         self.body = body.into();
         let bytes = self.body.len().to_string();
         self.header("content-length", &bytes)
@@ -124,7 +129,7 @@ impl HttpRequest {
             .await
             .unwrap();
         let (send_partial, remaining_body) = self.body.split_at(body_bytes);
-        with_timeout(stream.write_all((self.head() + send_partial).as_bytes()))
+        with_timeout(stream.write_all(&[self.head().as_bytes(), send_partial].concat()))
             .await
             .unwrap();
         PartialRequest {
@@ -134,7 +139,7 @@ impl HttpRequest {
     }
 
     async fn send_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> HttpResponse {
-        with_timeout(stream.write_all((self.head() + &self.body).as_bytes()))
+        with_timeout(stream.write_all(&[self.head().as_bytes(), &self.body].concat()))
             .await
             .unwrap();
         with_timeout(stream.flush()).await.unwrap();
@@ -160,7 +165,7 @@ impl HttpRequest {
 /// A request whose body is only partly sent.
 pub struct PartialRequest {
     stream: TcpStream,
-    remaining_body: String,
+    remaining_body: Vec<u8>,
 }
 
 impl PartialRequest {
@@ -178,7 +183,7 @@ impl PartialRequest {
 
     /// Sends the rest of the body and returns the response.
     pub async fn end(mut self) -> HttpResponse {
-        with_timeout(self.stream.write_all(self.remaining_body.as_bytes()))
+        with_timeout(self.stream.write_all(&self.remaining_body))
             .await
             .unwrap();
         HttpResponse::read(&mut self.stream).await

@@ -10,6 +10,7 @@ mod process;
 pub mod protobuf;
 mod site;
 mod socket;
+mod text;
 mod tls;
 
 pub use capture::LogCapture;
@@ -24,6 +25,7 @@ pub use process::{GatewayProcess, spawn_gateway};
 pub(crate) use site::for_each_store;
 pub use site::{Site, Store};
 pub use socket::{Event, Identity, RawFrame, Socket};
+pub use text::marked_encodings;
 pub use tls::{CertificateFiles, CertificatePair, TlsClient, Transport};
 
 use std::future::Future;
@@ -54,7 +56,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The settings that keep a gateway's timers out of a test's way.
-const PATIENT_SETTINGS: &str = include_str!("patient.toml");
+const PATIENT_SETTINGS: &str = include_str!("../patient.toml");
 
 /// Long enough for an unwanted message to arrive on most machines. A correct gateway passes at any speed.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);

@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use oncewire::store::{
     Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, intercept,
 };
-use oncewire_protocol::log::{Body, FailureCertainty, Record, SessionRecord};
+use oncewire_core::log::{Body, FailureCertainty, Record, SessionRecord};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};

@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The configuration file of a gateway whose arguments name none.
-const PATIENT_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/patient.toml");
+const PATIENT_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tools/patient.toml");
 
 /// A running `oncewire serve`.
 pub struct GatewayProcess {

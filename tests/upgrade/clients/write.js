@@ -10,9 +10,9 @@ import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
 import { Relay } from "../../../clients/typescript/test/support/relay.js";
-import { Gateway } from "../../support/js/gateway.js";
-import { callRest, serviceOf } from "../../support/js/service.js";
-import { until } from "../../support/js/waiting.js";
+import { Gateway } from "../../tools/js/gateway.js";
+import { callRest, serviceOf } from "../../tools/js/service.js";
+import { until } from "../../tools/js/waiting.js";
 
 /** The gateway's clock. It is long past, so that no test can pass only while the files are new. */
 const WRITTEN_AT_SECONDS = 1_600_000_000;

@@ -3,17 +3,16 @@
 import asyncio
 import contextlib
 import os
-import sys
 
 import pytest
 from support.clients import CLIENTS, client_url
 from support.gateway import Gateway
 from support.proxy import ProxyProcess
+from support.turns import take_turns_only_at_waits
 
 # The synchronous client can hang if its threads take turns at a bad moment; `support/publisher.py` has the details.
-# With this interval, in seconds, they take turns only when one of them waits.
 if "ONCEWIRE_UNPATCHED_PYTHON" not in os.environ:
-    sys.setswitchinterval(5)
+    take_turns_only_at_waits()
 
 
 @pytest.fixture

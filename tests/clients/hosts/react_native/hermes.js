@@ -9,10 +9,10 @@ import readline from "node:readline";
 
 import babel from "@babel/core";
 
-import { repositoryFile } from "../../support/js/processes.js";
-import { within } from "../../support/js/waiting.js";
+import { repositoryFile } from "../../../tools/js/processes.js";
+import { within } from "../../../tools/js/waiting.js";
 
-const PACKAGES = repositoryFile("tests/hosts/node_modules");
+const PACKAGES = repositoryFile("tests/clients/hosts/node_modules");
 const CLIENT = repositoryFile("clients/typescript");
 const require = createRequire(path.join(CLIENT, "package.json"));
 const esbuild = require("esbuild");
@@ -48,7 +48,9 @@ function compile({ path: filename }) {
 
 export async function bundle() {
   const { outputFiles } = await esbuild.build({
-    entryPoints: [repositoryFile("tests/hosts/react_native/application.js")],
+    entryPoints: [
+      repositoryFile("tests/clients/hosts/react_native/application.js"),
+    ],
     absWorkingDir: CLIENT,
     bundle: true,
     write: false,

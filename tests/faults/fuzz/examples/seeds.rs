@@ -1,4 +1,4 @@
-//! Writes the protocol crate's golden vectors and stored records as seed inputs for the fuzz targets.
+//! Writes the protocol's golden vectors and the core's stored records as seed inputs for the fuzz targets.
 //!
 //! `cargo run -p oncewire-fuzz --example seeds -- DIR` creates one directory for each target in DIR.
 
@@ -15,8 +15,9 @@ fn main() {
     let Some(dir) = std::env::args_os().nth(1).map(PathBuf::from) else {
         panic!("missing argument: the output directory");
     };
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../protocol/tests");
-    let golden = |name: &str| fs::read_to_string(tests.join("golden").join(name)).unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    let golden =
+        |name: &str| fs::read_to_string(root.join("protocol/tests/golden").join(name)).unwrap();
     write(
         &dir.join("json_upstream"),
         received(&golden("json-upstream.txt"), text),
@@ -47,7 +48,7 @@ fn main() {
     );
 
     let fixtures = |name: &str| -> Vec<Vec<u8>> {
-        let lines = fs::read_to_string(tests.join("fixtures").join(name)).unwrap();
+        let lines = fs::read_to_string(root.join("core/tests/fixtures").join(name)).unwrap();
         let value = |line: &str| bytes(line.split_once(' ').unwrap().1);
         lines.lines().map(value).collect()
     };

@@ -2,7 +2,7 @@
 //! of receiver intact.
 
 use bytes::{Buf, Bytes, BytesMut};
-use oncewire_protocol::log::Fingerprint;
+use oncewire_core::log::Fingerprint;
 use oncewire_protocol::wire::{
     Downstream, Encoding, FrameKind, GroupName, Message, Payload, PayloadKind, Sender, SequenceId,
     ServerMessage, StreamAction, TransactionMessage, Upstream, UserId, decode_downstream,

@@ -3,7 +3,7 @@
 //! The one-line programs in `targets/` pass libFuzzer's input to these functions. As a regression test, this
 //! crate also runs them on every file in `corpus/`.
 //!
-//! `fuzz/run SECONDS [TARGET...]` fuzzes them, and the weekly workflow gives each five minutes. Each committed
+//! `tests/faults/fuzz/run SECONDS [TARGET...]` fuzzes them, and the weekly workflow gives each five minutes. Each committed
 //! corpus is a small subset with high coverage.
 
 mod codecs;

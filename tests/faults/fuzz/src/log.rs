@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::BytesMut;
-use oncewire_protocol::hub::{Hub, HubConfig, Input, OpenId, Output, ResumeOptions, ResumeRequest};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Hub, HubConfig, Input, OpenId, Output, ResumeOptions, ResumeRequest};
+use oncewire_core::log::{
     Body, BootId, FailureCertainty, MessageRecord, Offset, Record, SessionRecord,
     SubscriptionRecord, Time, TransactionItem, WebhookRecord,
 };
-use oncewire_protocol::session::{MemoryBudget, OutboxLimits, TransmitStatus};
+use oncewire_core::session::{MemoryBudget, OutboxLimits, TransmitStatus};
 use oncewire_protocol::wire::{
     ConnectionId, Encoding, EventName, FrameKind, Metadata, Payload, ReconnectionToken, SequenceId,
     Subprotocol, Upstream, decode_upstream, encode_upstream,

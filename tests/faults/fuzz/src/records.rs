@@ -1,8 +1,8 @@
 //! Fuzz targets for stored records, checkpoints, pages and filters, which must round-trip.
 
 use bytes::Bytes;
-use oncewire_protocol::filter::{Filter, Subject};
-use oncewire_protocol::log::{
+use oncewire_core::filter::{Filter, Subject};
+use oncewire_core::log::{
     BootId, ChunkCheckpoint, DecodedPage, HubCheckpoint, MessageCheckpoint, Offset, Page, PageId,
     Record, RequestKind, decode_history_page, decode_requests, encode_history_page,
     encode_requests,
@@ -25,7 +25,7 @@ pub fn record(data: &[u8]) {
 /// Checks that a decoded page round-trips. The header of its first block is corrected first, because no fuzzer would
 /// find it.
 pub fn page(data: &[u8]) {
-    // The id of the page among the protocol crate's fixtures.
+    // The id of the page among the core's fixtures.
     let id = PageId {
         planned_at: Offset(300),
         boot: BootId(7),

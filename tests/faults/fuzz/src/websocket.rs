@@ -1,7 +1,7 @@
 //! The target for a client's WebSocket bytes, with and without compression.
 
 // The gateway's own source. Depending on its crate would optimise and instrument all of the gateway.
-#[path = "../../src/edge/socket/parser/mod.rs"]
+#[path = "../../../../src/edge/socket/parser/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the gateway uses more of it")]
 mod parser;
 

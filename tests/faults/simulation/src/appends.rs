@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     AckRecord, Body, ClusterRecord, CommandRecord, Configured, EndReason, FailureCertainty,
-    HistoryRecord, MessageRecord, Offset, Record, SessionRecord, WebhookRecord,
+    MessageRecord, Offset, Record, SessionRecord, WebhookRecord,
 };
 use oncewire_protocol::wire::ConnectionId;
 
@@ -325,11 +325,10 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
     let one = |record: &Arc<Record>| {
         let description = match &record.body {
             Body::Configured(Configured { .. })
-            | Body::History(HistoryRecord::LogStart(_))
             | Body::Producer(_)
             | Body::Command(CommandRecord::TokensRevoked { .. })
             | Body::NotificationsSent(_)
-            | Body::History(HistoryRecord::HistoryDeleted(_))
+            | Body::History(_)
             | Body::Subscription(_)
             | Body::Ack(AckRecord::Report(_) | AckRecord::RetrySuppressed { .. })
             | Body::Webhook(WebhookRecord::Invoked(_))

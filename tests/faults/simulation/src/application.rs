@@ -12,12 +12,10 @@
 //! module also checks the hub's state directly.
 
 use oncewire_checker::{Event as Seen, Membership};
+use oncewire_core::filter::Filter;
+use oncewire_core::hub::{Action, Command, CommandError, CommandId, CommandOutcome, Input};
+use oncewire_core::log::{Audience, IdempotencyKey, Permission, ProducerEpoch, Selection, Sent};
 use oncewire_harness::recorder::{acked, opened};
-use oncewire_protocol::filter::Filter;
-use oncewire_protocol::hub::{Action, Command, CommandError, CommandId, CommandOutcome, Input};
-use oncewire_protocol::log::{
-    Audience, IdempotencyKey, Permission, ProducerEpoch, Selection, Sent,
-};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender, Upstream,
 };
@@ -218,6 +216,8 @@ impl World {
         } else {
             0
         };
+        let is_to_group = matches!(selection.audience, Audience::Group(_));
+        let is_latest = is_to_group && self.random.permille(500);
         let publish = Upstream::SendToGroup {
             group,
             payload: payload.clone(),
@@ -225,6 +225,7 @@ impl World {
             ack_id: Some(ACK_ID),
             no_echo: false,
             ttl_seconds,
+            is_latest,
         };
         (
             Sent {
@@ -232,6 +233,7 @@ impl World {
                 ttl_seconds,
                 payload,
                 metadata: Metadata::default(),
+                is_latest,
             },
             publish,
         )
@@ -254,8 +256,14 @@ impl World {
         let key = pending.key;
         let asked_of = pending.targets.clone();
         if let Some((name, publish)) = &pending.publish
-            && let Some(event) = self.recorder.request(self.checker_us(), name, publish)
+            && let Some(mut event) = self.recorder.request(self.checker_us(), name, publish)
         {
+            if let Seen::Publish(publish) = &mut event
+                && let Some(publisher) = &mut publish.latest
+            {
+                // The values of all requests replace each other.
+                *publisher = "application".to_owned();
+            }
             self.record(event);
         }
         for connection in asked_of {

@@ -1,7 +1,7 @@
 //! Feeds the oracle, and checks each gateway's delivery audit against it.
 
-use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{Body, DeliveryCounts, Offset, SubscriptionRecord};
+use oncewire_core::hub::Hub;
+use oncewire_core::log::{Body, DeliveryCounts, Offset, SubscriptionRecord};
 use oncewire_protocol::wire::ConnectionId;
 
 use crate::Failure;
@@ -32,6 +32,7 @@ impl World {
             paths.append(&mut oracle.history.paths);
             paths.append(&mut oracle.streams.paths);
             paths.append(&mut oracle.tokens.paths);
+            paths.append(&mut oracle.values.paths);
             for path in paths {
                 self.cover(path);
             }

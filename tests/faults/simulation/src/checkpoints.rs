@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{CheckpointLoader, CheckpointStep, HubConfig, Input, RestoredHub};
-use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey};
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::hub::{CheckpointLoader, CheckpointStep, HubConfig, Input, RestoredHub};
+use oncewire_core::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey};
+use oncewire_core::session::MemoryBudget;
 
 use crate::Failure;
 use crate::coverage::Path;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{
+use oncewire_core::hub::Hub;
+use oncewire_core::log::{
     Body, HubTime, IdempotencyKey, MessageRecord, Record, RequestDigest, Time,
 };
 

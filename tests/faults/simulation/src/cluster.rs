@@ -1,12 +1,12 @@
 //! Simulates a cluster: its faults, failure detection, and the comparison of the gateways' states.
 //!
 //! Failure detection is random here, late and often wrong, because safety must not depend on it. The real
-//! detector, which uses heartbeats, has its own simulation in the protocol crate.
+//! detector, which uses heartbeats, has its own simulation in the core.
 
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{Hub, Input};
-use oncewire_protocol::log::{BootId, NodeName, Offset, Record};
+use oncewire_core::hub::{Hub, Input};
+use oncewire_core::log::{BootId, FIRST_RECORD_VERSION, NodeName, Offset, RECORD_VERSION, Record};
 
 use crate::Failure;
 use crate::coverage::Path;
@@ -132,7 +132,18 @@ impl World {
         }
         let is_isolated = self.nodes[at.node].reads_blocked_until > self.now_us;
         self.send(at, Input::SetIsolated(is_isolated), None);
+        self.report_record_version(at);
         self.schedule_for(at, (500, 1_500), HubEvent::CheckPeers);
+    }
+
+    /// Sometimes tells a hub which records all gateways can read. That falls again if an older gateway starts.
+    fn report_record_version(&mut self, at: HubLocation) {
+        let version = match self.random.below(100) {
+            0..35 => RECORD_VERSION,
+            35..40 => FIRST_RECORD_VERSION,
+            _ => return,
+        };
+        self.send(at, Input::SetClusterRecordVersion(version), None);
     }
 
     /// Returns true if the cluster's log says that a boot is not live. The boot may not have read that yet.

@@ -3,8 +3,8 @@
 //! The `connect` handler gives each session with a dated token a state that says when it was set. In a renewal, it repeats
 //! the state that it is shown, as a handler does that keeps `admin: true`.
 
-use oncewire_protocol::hub::{NewToken, UserEvent};
-use oncewire_protocol::log::{HandlerState, IssueTime, Offset};
+use oncewire_core::hub::{NewToken, UserEvent};
+use oncewire_core::log::{HandlerState, IssueTime, Offset};
 use oncewire_protocol::wire::ConnectionId;
 
 use crate::Failure;

@@ -3,13 +3,13 @@
 use std::task::Waker;
 
 use bytes::BytesMut;
-use oncewire_protocol::driver::socket::frames;
-use oncewire_protocol::hub::{
+use oncewire_core::driver::socket::frames;
+use oncewire_core::hub::{
     Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
     SocketEnd, TombstoneLookup,
 };
-use oncewire_protocol::log::{ClientKey, SessionIdentity};
-use oncewire_protocol::session::CloseRequest;
+use oncewire_core::log::{ClientKey, SessionIdentity};
+use oncewire_core::session::CloseRequest;
 use oncewire_protocol::wire::{
     Close, ConnectionId, Downstream, ReconnectionToken, Subprotocol, Tombstone, encode_downstream,
 };
@@ -101,6 +101,7 @@ impl World {
                         subprotocol,
                         custom_subprotocol: None,
                         address: None,
+                        is_hidden: false,
                     },
                     roles,
                     groups,
@@ -234,6 +235,10 @@ impl World {
                 let bound = self.profile.settings[at.hub].outbox.messages_max;
                 if attachment.outbox.lock().message_count() > bound {
                     self.cover(Path::RestoredOverLimit);
+                }
+                let applied = self.nodes[at].task().hub().applied_offset();
+                if let Some(state) = self.conns.get_mut(&conn) {
+                    state.served_from = applied;
                 }
                 self.start_serving(conn, attachment);
             }

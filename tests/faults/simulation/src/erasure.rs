@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::hub::{Hub, Input};
-use oncewire_protocol::log::{HistoryItem, MessageRef, Offset, Time, decode_history_page};
+use oncewire_core::hub::{Hub, Input};
+use oncewire_core::log::{HistoryItem, MessageRef, Offset, Time, decode_history_page};
 use oncewire_protocol::wire::{GroupName, Sender};
 
 use crate::Failure;

@@ -3,8 +3,8 @@
 //! Each seed enables a different subset of the faults, because disabling some lets the others reach deeper
 //! states.
 
-use oncewire_protocol::hub::{CheckpointConfig, FingerprintLimits, HubConfig};
-use oncewire_protocol::session::{OutboxLimits, RequestLimits};
+use oncewire_core::hub::{CheckpointConfig, FingerprintLimits, HubConfig};
+use oncewire_core::session::{OutboxLimits, RequestLimits};
 
 use crate::random::Random;
 

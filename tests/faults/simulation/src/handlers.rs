@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_checker::{Called, Event as Seen, Handled as Answered, Notified};
-use oncewire_harness::recorder::marker_in;
-use oncewire_protocol::hub::{
+use oncewire_core::hub::{
     CallId, ConnectedEvent, EventError, HandlerResponse, Hub, Input, UserEvent,
 };
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState, SessionToken,
 };
+use oncewire_harness::recorder::marker_in;
 use oncewire_protocol::wire::{ConnectionId, Metadata};
 
 use crate::Failure;
@@ -189,7 +189,9 @@ impl World {
                     reply: Some(_),
                     state: Some(_),
                 }) => Path::HandledWithBoth,
-                Err(EventError::Failed | EventError::UnusableResponse) => Path::EventFailed,
+                Err(
+                    EventError::InvalidMetadata | EventError::Failed | EventError::UnusableResponse,
+                ) => Path::EventFailed,
                 Err(EventError::Busy) => Path::HandlerBusy,
                 Err(EventError::NoHandler) => Path::NoHandler,
             });

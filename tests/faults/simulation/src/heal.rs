@@ -1,8 +1,8 @@
 //! The second half of a run: faults stop, all messages must arrive, and the world must become idle.
 
+use oncewire_core::hub::Hub;
+use oncewire_core::log::Time;
 use oncewire_harness::recorder::quiesced;
-use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::Time;
 
 use crate::Failure;
 use crate::actor::Actor;

@@ -10,8 +10,9 @@ use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, QUICK_ACK_JUMP, SocketId,
 };
 use oncewire_protocol::wire::{
-    AckId, CloseCode, Downstream, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode,
-    Payload, PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream, decode_upstream,
+    AckId, CloseCode, ConnectionId, Downstream, ErrorName, EventName, FrameKind, GroupName,
+    Metadata, Opcode, Payload, PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream,
+    decode_upstream,
 };
 
 use crate::Failure;
@@ -69,6 +70,8 @@ pub struct HonestClient {
     /// The ack ids of the requests that have ever been in `retries`.
     given_up: BTreeSet<AckId>,
     role: Role,
+    /// The probability that a publish is `latest`, per thousand.
+    latest_permille: u64,
     /// The sequence acks sent in this session, each with its time in milliseconds.
     sequence_acks: Vec<(u64, SequenceId)>,
     /// Sessions that were lost.
@@ -114,6 +117,7 @@ impl HonestClient {
         } else {
             &something
         };
+        let latest_permille = random.pick(&[0, 0, 300, 800]);
         let groups = groups.iter().filter(|_| random.permille(250));
         Self {
             index,
@@ -134,6 +138,7 @@ impl HonestClient {
             given_up: BTreeSet::new(),
             retries: Vec::new(),
             role: Role::Mixed,
+            latest_permille,
             sequence_acks: Vec::new(),
             sessions_lost: 0,
         }
@@ -142,6 +147,8 @@ impl HonestClient {
     /// Sets the client's role in a fast world.
     pub fn set_role(&mut self, role: Role, group: &GroupName) {
         self.role = role;
+        // A fast world must fill the outboxes.
+        self.latest_permille = 0;
         self.roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]
             .map(str::to_owned)
             .to_vec();
@@ -247,7 +254,11 @@ impl HonestClient {
                 message: body,
                 sequence_id,
             }) => {
-                self.count_message(world, sequence_id);
+                if let Some(id) = sequence_id {
+                    let session = ConnectionId::new(&session);
+                    world.check_not_replaced(conn, &session, id);
+                    self.count_message(world, &session, id);
+                }
                 world.check_ttl(self.hub, conn, &body.payload.bytes);
                 world.record(Seen::Received(message(
                     &session,
@@ -313,8 +324,7 @@ impl HonestClient {
         self.pending.contains_key(&ack_id) && !self.given_up.contains(&ack_id)
     }
 
-    fn count_message(&mut self, world: &mut World, sequence_id: Option<SequenceId>) {
-        let Some(id) = sequence_id else { return };
+    fn count_message(&mut self, world: &mut World, session: &ConnectionId, id: SequenceId) {
         if id <= self.largest_sequence_id {
             world.cover(Path::Redelivery);
             self.check_redelivery(world, id);
@@ -323,8 +333,7 @@ impl HonestClient {
         match id - self.largest_sequence_id {
             1 => {}
             step if step > QUICK_ACK_JUMP => world.cover(Path::SequenceJump),
-            _ if self.largest_sequence_id > 0 => world.cover(Path::TtlSkip),
-            _ => {}
+            _ => world.count_skipped(self.hub, session, self.largest_sequence_id, id),
         }
         self.largest_sequence_id = id;
     }
@@ -448,6 +457,7 @@ impl HonestClient {
             ack_id,
             no_echo,
             ttl_seconds,
+            is_latest: is_storm && world.random.permille(self.latest_permille),
         }
     }
 

@@ -1,8 +1,8 @@
 //! Coverage counting for hub inputs and their results.
 
-use oncewire_protocol::hub::{Attachment, Input, OpenError};
-use oncewire_protocol::log::Record;
-use oncewire_protocol::session::SharedOutbox;
+use oncewire_core::hub::{Attachment, Input, OpenError};
+use oncewire_core::log::Record;
+use oncewire_core::session::SharedOutbox;
 
 use crate::coverage::Path;
 use crate::node::HubLocation;

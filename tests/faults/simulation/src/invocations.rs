@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use oncewire_protocol::hub::{CallId, Input, UserEvent};
-use oncewire_protocol::log::EventId;
+use oncewire_core::hub::{CallId, Input, UserEvent};
+use oncewire_core::log::EventId;
 use oncewire_protocol::wire::ConnectionId;
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -1,4 +1,4 @@
-//! A deterministic simulation of the protocol crate, with fault injection.
+//! A deterministic simulation of the core, with fault injection.
 //!
 //! A *world* is one simulated run. It has a gateway, whose hubs and sockets use the same driver as the real
 //! one, logs with a durable prefix, an unreliable network, honest clients that behave like the official SDKs,
@@ -18,6 +18,7 @@
 //! - every stream ends once, and a job's stream before the next attempt begins,
 //! - a revoked token allows nothing, and a renewal loses nothing that is still allowed,
 //! - no renewal leaves a group or a message that the suspended session has got or kept through a lost right,
+//! - a `latest` message is skipped only if a newer one has replaced it, and is not sent on a socket that opens afterwards,
 //! - nothing is kept or sent after it expires, and a resume gives a session its whole retention again,
 //! - subscriptions keep all their messages, in the log or in pages, and don't keep the log from being trimmed,
 //! - no job is leased before its delay, during a pause, or before an earlier one of its ordered group has ended,
@@ -55,6 +56,7 @@ mod heal;
 mod honest;
 mod input_coverage;
 mod invocations;
+mod latest;
 mod log;
 mod malicious;
 mod network;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::AppendId;
-use oncewire_protocol::log::{
+use oncewire_core::hub::AppendId;
+use oncewire_core::log::{
     Body, CheckpointChange, FailureCertainty, LogEpoch, Offset, Record, RecordError, WebhookRecord,
 };
 use oncewire_protocol::wire::ConnectionId;

@@ -1,8 +1,8 @@
 //! The simulated network: sockets with two pipes each, the HTTP upgrade, and the client's end of both.
 
 use bytes::BytesMut;
-use oncewire_protocol::hub::{NewToken, ResumeOptions};
-use oncewire_protocol::log::{ProducerEpoch, Rewind, SessionToken};
+use oncewire_core::hub::{NewToken, ResumeOptions};
+use oncewire_core::log::{Offset, ProducerEpoch, Rewind, SessionToken};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol, UserId};
 
@@ -98,6 +98,8 @@ pub struct Conn {
     pub upgrade: Upgrade,
     /// The world time at which the client created the socket.
     pub created_us: u64,
+    /// The offset that its gateway had applied when it began to serve the socket.
+    pub served_from: Option<Offset>,
     pub(crate) client: ClientEnd,
     pub(crate) gateway: GatewayEnd,
     pub(crate) up: Pipe,
@@ -166,6 +168,7 @@ impl World {
             at,
             upgrade,
             created_us: self.now_us,
+            served_from: None,
             client: ClientEnd::Waiting,
             gateway: GatewayEnd::AwaitingUpgrade,
             up: pipe(self),

@@ -5,9 +5,9 @@ use std::fmt;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::Hub;
-use oncewire_protocol::log::{BootId, Record, Time};
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::hub::Hub;
+use oncewire_core::log::{BootId, Record, Time};
+use oncewire_core::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
 
 use crate::clocks::HubClock;
@@ -142,19 +142,11 @@ impl HubNode {
     }
 
     /// Returns the hub's task. The process must be up.
-    #[expect(
-        clippy::expect_used,
-        reason = "the events of a process that has ended are dropped"
-    )]
     pub fn task(&self) -> &HubTask {
         self.task.as_ref().expect("the process is up")
     }
 
     /// Like `task`, for changes.
-    #[expect(
-        clippy::expect_used,
-        reason = "the events of a process that has ended are dropped"
-    )]
     pub fn task_mut(&mut self) -> &mut HubTask {
         self.task.as_mut().expect("the process is up")
     }

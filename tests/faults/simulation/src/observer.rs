@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{Hub, HubConfig, Input};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Hub, HubConfig, Input};
+use oncewire_core::log::{
     Audience, Body, BootId, ClusterRecord, EndReason, Offset, Record, SessionRecord, Time,
 };
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::session::MemoryBudget;
 use oncewire_protocol::wire::ConnectionId;
 
 use crate::coverage::Path;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use oncewire_protocol::hub::{BacklogRead, Input, Source, Sweep};
-use oncewire_protocol::log::{BootId, Page, PageId};
+use oncewire_core::hub::{BacklogRead, Input, Source, Sweep};
+use oncewire_core::log::{BootId, Page, PageId};
 
 use crate::Failure;
 use crate::coverage::Path;

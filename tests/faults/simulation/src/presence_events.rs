@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::log::PresenceNotification;
+use oncewire_core::log::PresenceNotification;
 
 use crate::Failure;
 use crate::coverage::Path;

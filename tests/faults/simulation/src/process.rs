@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use oncewire_protocol::driver::HubDriver;
-use oncewire_protocol::hub::{
+use oncewire_core::driver::HubDriver;
+use oncewire_core::hub::{
     AppendId, CallKind, Checkpointer, CommandId, HashKey, Hub, HubConfig, Input, OpenId, Output,
 };
-use oncewire_protocol::log::{BootId, FailureCertainty, Offset, Record, Time};
-use oncewire_protocol::session::{MemoryBudget, SharedOutbox};
+use oncewire_core::log::{BootId, FailureCertainty, Offset, Record, Time};
+use oncewire_core::session::{MemoryBudget, SharedOutbox};
 use oncewire_protocol::wire::ConnectionId;
 
 use crate::Failure;

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use oncewire_core::hub::{Action, Input as HubInput, ResumeOptions};
+use oncewire_core::log::{Audience, IssueTime, Offset, Selection, SessionToken};
 use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, Recovery, SavedState,
     SocketId, WatchdogSettings,
 };
-use oncewire_protocol::hub::{Action, Input as HubInput, ResumeOptions};
-use oncewire_protocol::log::{Audience, IssueTime, Offset, Selection, SessionToken};
 use oncewire_protocol::wire::limits::TTL_SECONDS_MAX;
 use oncewire_protocol::wire::{
     AckId, CloseCode, ConnectionId, Downstream, ErrorName, FrameKind, Metadata, Opcode, Payload,
@@ -633,6 +633,7 @@ fn request(random: &mut Random, validity: Validity, bytes: Bytes, ack_id: AckId)
             ack_id: Some(ack_id),
             no_echo: false,
             ttl_seconds,
+            is_latest: false,
         };
     }
     let message = TransactionMessage {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng, SeedableRng};
 
 /// A ChaCha8 generator. Sampling is implemented here, because a library's algorithm may change between
 /// versions.

@@ -97,6 +97,7 @@ impl RawClient {
                     metadata: Metadata::default(),
                     revision: None,
                     part: 0,
+                    is_separate: false,
                     detail: None,
                 };
                 world.record(Seen::Delivered(message(session, &received, None)));
@@ -164,6 +165,7 @@ impl RawClient {
                     ack_id: None,
                     no_echo: *no_echo,
                     ttl_seconds: 0,
+                    is_latest: false,
                 };
                 (publish, Path::RawPublish)
             }

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use oncewire_protocol::hub::{
+use oncewire_core::hub::{
     CheckpointConfig, CheckpointLoader, CheckpointStep, Hub, HubConfig, RestoredHub,
 };
-use oncewire_protocol::log::{BootId, CheckpointChange, CheckpointError, Offset, Time};
-use oncewire_protocol::session::MemoryBudget;
+use oncewire_core::log::{BootId, CheckpointChange, CheckpointError, Offset, Time};
+use oncewire_core::session::MemoryBudget;
 
 use crate::Failure;
 use crate::coverage::Path;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncewire_protocol::hub::HubConfig;
-use oncewire_protocol::log::{Body, EndReason, Record, SessionRecord, Time};
+use oncewire_core::hub::HubConfig;
+use oncewire_core::log::{Body, EndReason, Record, SessionRecord, Time};
 use oncewire_protocol::wire::ConnectionId;
 
 /// The resumes that one hub has accepted in one process. All times are that hub's.

@@ -3,8 +3,8 @@
 //! Like failure detection, a gateway's knowledge of its peers' configurations is often wrong here, because
 //! the log must decide every race.
 
-use oncewire_protocol::hub::WantedRules;
-use oncewire_protocol::log::{
+use oncewire_core::hub::WantedRules;
+use oncewire_core::log::{
     HistoryRule, LogRetention, MessageIdRules, PresenceEventRule, PresenceRule, Rules,
 };
 

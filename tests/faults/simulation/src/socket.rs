@@ -5,12 +5,12 @@ use std::io::{self, IoSlice};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes, BytesMut};
-use oncewire_protocol::driver::socket::{
+use oncewire_core::driver::socket::{
     CLOSE_WAIT_MS, CloseHandshake, CloseMode, Connection, Link, NotifyOrder, PeerClose, ReadBatch,
     ReadEnd, ReaderGuard, Scratch, SocketReader, SocketWriter, WriterGuard, submit,
 };
-use oncewire_protocol::hub::{Attachment, Input, SocketEnd};
-use oncewire_protocol::log::Time;
+use oncewire_core::hub::{Attachment, Input, SocketEnd};
+use oncewire_core::log::Time;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{Close, CloseCode, ConnectionId, FrameKind, Opcode, Subprotocol};
 

@@ -1,7 +1,7 @@
 //! Answers the pulls of subscriptions, and compares the gateways' subscriptions with the oracle's.
 
-use oncewire_protocol::hub::ListedMessage;
-use oncewire_protocol::log::{MessageRef, MessageState};
+use oncewire_core::hub::ListedMessage;
+use oncewire_core::log::{MessageRef, MessageState};
 use oncewire_protocol::wire::SubscriptionName;
 
 use crate::Failure;

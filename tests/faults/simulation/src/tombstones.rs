@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::hub::TombstoneLookup;
-use oncewire_protocol::log::{
+use oncewire_core::hub::TombstoneLookup;
+use oncewire_core::log::{
     Body, BootId, CommandRecord, EndReason, Offset, Record, SessionRecord, UserHash,
 };
 use oncewire_protocol::wire::{AckId, ConnectionId, Subprotocol, Tombstone};

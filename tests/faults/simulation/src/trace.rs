@@ -24,11 +24,7 @@ impl Trace {
 
     /// Adds numbers to the hash.
     pub fn hash_numbers(&mut self, numbers: [u64; 4]) {
-        let mut bytes = [0; 32];
-        for (chunk, number) in bytes.chunks_exact_mut(8).zip(numbers) {
-            chunk.copy_from_slice(&number.to_le_bytes());
-        }
-        self.bytes(&bytes);
+        self.bytes(numbers.map(u64::to_le_bytes).as_flattened());
     }
 
     /// Adds bytes to the hash.

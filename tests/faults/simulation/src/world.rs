@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Wake, Waker};
 
-use oncewire_protocol::hub::{Attachment, BacklogRead, CallId, Input, OpenError, Sweep};
-use oncewire_protocol::log::{NotificationKey, Record, Time};
+use oncewire_core::hub::{Attachment, BacklogRead, CallId, Input, OpenError, Sweep};
+use oncewire_core::log::{NotificationKey, Record, Time};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use crate::Failure;

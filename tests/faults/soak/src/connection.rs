@@ -462,6 +462,7 @@ impl Connection {
                 ack_id,
                 no_echo,
                 ttl_seconds: 0,
+                is_latest: false,
             })
         })
     }

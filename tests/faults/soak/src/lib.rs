@@ -31,7 +31,7 @@ use oncewire_harness::recorder::quiesced;
 use oncewire_harness::token::Token;
 use oncewire_proxy::{Action, Proxy, RandomFaults};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use oncewire_protocol::client::ClientSettings;
 use oncewire_protocol::wire::{GroupName, Upstream};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, Connection, RunContext, Stage};

@@ -11,7 +11,7 @@ use oncewire::store::{
     EmbeddedStore, Interceptor, Log, MemoryStore, Store, StoreError, StoreErrorCause, Tail,
     intercept,
 };
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     BootId, FailureCertainty, Offset, Record, SubscriptionSettings, SubscriptionStart,
 };
 use oncewire_protocol::wire::{HubName, SubscriptionName};

@@ -171,6 +171,34 @@ async fn a_replay_puts_dead_letters_at_the_end_with_new_keys_and_attempts() {
 }
 
 #[tokio::test]
+async fn a_purge_with_keys_drops_only_those_dead_letters() {
+    let (mut site, api) = start().await;
+    api.publish("in", &["a", "b", "c", "alive"]).await;
+    let dead = api.take("jobs", 3).await;
+    api.settle_all(&dead, json!({"outcome": "deadLetter", "reason": "why"}))
+        .await;
+    let alive = api.list("jobs", "waiting").await.remove(0);
+    let request = |state: &str, keys: Value| {
+        let path = format!("subscriptions/jobs/:purge?state={state}");
+        api.request("POST", &path, &json!({"keys": keys}))
+    };
+    let purge = async |keys| request("dead", keys).send().await.json()["purged"].clone();
+
+    assert_eq!(purge(json!([])).await, 0);
+    let other_epoch = format!("0123456789abcdef{}", &key_of(&dead[0])[16..]);
+    let keys = json!([key_of(&dead[1]), alive["key"], other_epoch]);
+    assert_eq!(purge(keys.clone()).await, 1);
+    assert_eq!(purge(keys.clone()).await, 0);
+    expect_bad_request(request("waiting", keys), "state=dead").await;
+    expect_bad_request(request("dead", Value::Null), "keys").await;
+
+    site.crash_one(0).await;
+    assert_eq!(data_of(&api.list("jobs", "dead").await), ["a", "c"]);
+    api.expect("jobs", json!({"waiting": 1, "skipped": 1}))
+        .await;
+}
+
+#[tokio::test]
 async fn dead_letters_count_against_the_byte_limit_only_and_can_be_replayed_at_it() {
     let (_site, api) = start().await;
     api.patch("jobs", json!({"backlogMax": 1, "backlogBytesMax": 1500}))
@@ -420,4 +448,20 @@ async fn neither_a_full_backlog_nor_a_fence_refuses_a_transaction_that_is_stored
     assert_eq!(transact("m", "in").await, "202 duplicate");
     assert_eq!(transact("n", "other").await, "409 Error.Producer.Fenced");
     api.expect("jobs", json!({"waiting": 1})).await;
+}
+
+#[tokio::test]
+async fn separate_messages_must_all_fit_into_the_backlog() {
+    let (_site, api) = start().await;
+    api.patch("jobs", json!({"backlogMax": 10})).await;
+    let send = async |count: usize| {
+        let messages = vec![text_message("in", "x"); count];
+        let body = json!({"messages": messages, "separate": true});
+        outcome(&api.request("POST", ":transaction", &body)).await
+    };
+    assert_eq!(send(11).await, "413 Error.BadRequest");
+    assert_eq!(send(10).await, "202");
+    assert_eq!(send(2).await, "413 Error.BadRequest");
+    assert!(send(1).await.starts_with("429"), "one can't be split");
+    api.expect("jobs", json!({"waiting": 10})).await;
 }

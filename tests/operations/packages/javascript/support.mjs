@@ -2,7 +2,7 @@ import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import WebSocket from "ws";
 
-// packages.test.js copies these from tests/support/js.
+// packages.test.js copies these from tests/tools/js.
 import { GatewayLog } from "./gateway_log.mjs";
 import { hangTimeoutMs } from "./waiting.mjs";
 

@@ -16,7 +16,7 @@ from azure.messaging.webpubsubclient import WebPubSubClient
 from azure.messaging.webpubsubclient.models import SendMessageError
 from azure.messaging.webpubsubservice import WebPubSubServiceClient
 
-# packages.test.js copies these from tests/support/python.
+# packages.test.js copies these from tests/tools/python.
 from gateway_log import checked
 from hang_timeout import hang_timeout_seconds
 

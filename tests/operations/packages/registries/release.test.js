@@ -5,8 +5,8 @@ import assert from "node:assert/strict";
 import { copyFile, cp, readdir, rm } from "node:fs/promises";
 import { test } from "node:test";
 
-import { needs, temporaryFolder } from "../../operations/support/programs.js";
-import { repositoryFile } from "../../support/js/processes.js";
+import { needs, temporaryFolder } from "../../support/programs.js";
+import { repositoryFile } from "../../../tools/js/processes.js";
 import {
   job,
   packageAllPlatforms,
@@ -49,9 +49,9 @@ test("the tag must fit each package's version and the changelog", async (t) => {
     "deploy/helm/Chart.yaml",
   ];
   const formats = [
-    "src/store/embedded/directory.rs",
+    "src/store/embedded/directory/version.rs",
     "src/store/nats/layout.rs",
-    "protocol/src/log/records/mod.rs",
+    "core/src/log/records/mod.rs",
   ];
   for (const file of [...versioned, ...formats, "Cargo.toml", "scripts"]) {
     await cp(repositoryFile(file), `${clone.cwd}/${file}`, { recursive: true });

@@ -11,10 +11,10 @@ import {
   ownAddress,
   program,
   temporaryFolder,
-} from "../../operations/support/programs.js";
-import { makeCertificate } from "../../operations/support/proxies.js";
-import { binary, repositoryFile } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+} from "../../support/programs.js";
+import { makeCertificate } from "../../support/proxies.js";
+import { binary, repositoryFile } from "../../../tools/js/processes.js";
+import { until } from "../../../tools/js/waiting.js";
 
 export const VERSION = /^version = "(.*)"/m.exec(
   await readFile(repositoryFile("Cargo.toml"), "utf8"),

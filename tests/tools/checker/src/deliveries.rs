@@ -6,12 +6,18 @@ use crate::causality::Causality;
 use crate::event::{Event, Message};
 use crate::findings::Findings;
 use crate::history::{Name, Position};
+use crate::latest::Values;
 use crate::ledger::{Action, Ledger, Request};
 use crate::membership::{Memberships, Span};
 use crate::session::Session;
 use crate::verdict::ViolationKind;
 
-pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger, causality: &Causality) {
+pub(crate) fn check(
+    findings: &mut Findings<'_>,
+    ledger: &Ledger,
+    causality: &Causality,
+    values: &Values<'_>,
+) {
     let memberships = Memberships::new(ledger);
     let mut publishes: HashMap<Name, Vec<u32>> = HashMap::new();
     for (id, request) in (0..).zip(&ledger.requests) {
@@ -22,6 +28,7 @@ pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger, causality: &Ca
     let mut checker = Checker {
         ledger,
         causality,
+        values,
         memberships: &memberships,
         receipts: vec![Receipts::default(); findings.history.name_count()],
         missing: Vec::new(),
@@ -35,6 +42,7 @@ pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger, causality: &Ca
 struct Checker<'a> {
     ledger: &'a Ledger,
     causality: &'a Causality,
+    values: &'a Values<'a>,
     memberships: &'a Memberships,
     /// The current session's deliveries, indexed by message name. Cleared between sessions.
     receipts: Vec<Receipts>,
@@ -211,18 +219,10 @@ impl Checker<'_> {
 
     /// Returns true if the request was certainly executed before the span ended.
     fn executed_before_span_end(&self, id: u32, span: Span, request: &Request) -> bool {
-        span.to
-            .is_none_or(|to| self.executed_before(request, self.ledger.position(id, to)))
-    }
-
-    fn executed_before(&self, request: &Request, place: Position) -> bool {
-        let acked = request
-            .acked
-            .map(|index| self.ledger.position(request.session, index));
-        acked
-            .into_iter()
-            .chain(request.delivered)
-            .any(|at| self.causality.happened_before(at, place))
+        span.to.is_none_or(|to| {
+            let end = self.ledger.position(id, to);
+            self.ledger.executed_before(self.causality, request, end)
+        })
     }
 
     fn publish_position(&self, request: &Request) -> Position {
@@ -332,6 +332,10 @@ impl Checker<'_> {
             findings.statistics.must_arrive_unless_expired += 1;
             return;
         }
+        if self.may_be_replaced(findings, id, request, live) {
+            findings.statistics.must_arrive_unless_replaced += 1;
+            return;
+        }
         findings.statistics.must_arrive += 1;
         findings.statistics.must_arrive_by_precedence += u64::from(live.is_none());
         let receipts = &mut self.receipts[message.0 as usize];
@@ -411,6 +415,27 @@ impl Checker<'_> {
             let elsewhere =
                 at.recorder != place.recorder && at.index < self.ledger.first_quiesced(at.recorder);
             elsewhere || self.causality.happened_before(at, place)
+        })
+    }
+
+    /// Returns true if a later value can have replaced the request's message at this session. If the message is due at
+    /// the `quiesced` with the index `live`, that value must also have arrived, or may have expired.
+    fn may_be_replaced(
+        &self,
+        findings: &Findings<'_>,
+        id: u32,
+        request: &Request,
+        live: Option<u32>,
+    ) -> bool {
+        let session = &self.ledger.sessions[id as usize];
+        self.values.successors(request, id, None).any(|later| {
+            let has_arrived = matches!(
+                later.content.action,
+                Action::Publish(message) if self.receipts[message.0 as usize].copies > 0
+            );
+            let is_accounted_for =
+                live.is_none() || has_arrived || self.may_expire(findings, session, later, live);
+            is_accounted_for && self.membership_violation(id, later, None).is_none()
         })
     }
 

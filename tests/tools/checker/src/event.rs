@@ -136,6 +136,9 @@ pub struct Publish<T = String> {
     /// The time-to-live in seconds. `None` and 0 mean that the message never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<u32>,
+    /// Set for a `latest` message: its publisher, whose earlier such message to the group it replaces.
+    #[serde(default = "none", skip_serializing_if = "Option::is_none")]
+    pub latest: Option<T>,
     /// The thread that made the request, if the publisher has several.
     #[serde(default = "none", skip_serializing_if = "Option::is_none")]
     pub lane: Option<T>,
@@ -345,6 +348,7 @@ impl<T> Event<T> {
                 ack_id: e.ack_id,
                 no_echo: e.no_echo,
                 ttl_seconds: e.ttl_seconds,
+                latest: e.latest.as_ref().map(&mut *f),
                 lane: e.lane.as_ref().map(f),
                 at_ms: e.at_ms,
             }),

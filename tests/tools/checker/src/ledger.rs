@@ -4,6 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::acks::{AckIdState, AckOutcome};
+use crate::causality::Causality;
 use crate::event::{Acked, Event, Membership, Opened, Publish, Quiesced, UserEvent};
 use crate::findings::Findings;
 use crate::history::{Name, Position};
@@ -71,6 +72,8 @@ pub(crate) struct Content {
     pub(crate) group: Name,
     pub(crate) no_echo: bool,
     pub(crate) ttl_seconds: u32,
+    /// See [`Publish::latest`].
+    pub(crate) latest: Option<Name>,
 }
 
 /// The kind of a request.
@@ -145,6 +148,22 @@ impl Ledger {
             recorder: self.sessions[session as usize].recorder,
             index,
         }
+    }
+
+    /// Returns true if the request was certainly executed before `place`.
+    pub(crate) fn executed_before(
+        &self,
+        causality: &Causality,
+        request: &Request,
+        place: Position,
+    ) -> bool {
+        let acked = request
+            .acked
+            .map(|index| self.position(request.session, index));
+        acked
+            .into_iter()
+            .chain(request.delivered)
+            .any(|at| causality.happened_before(at, place))
     }
 
     /// Returns the index of a recorder's first `quiesced`, or `u32::MAX` if it has none.
@@ -287,6 +306,7 @@ impl Ledger {
             group: e.group,
             no_echo: false,
             ttl_seconds: 0,
+            latest: None,
         };
         self.record_attempt(findings, at, session, e.ack_id, content);
     }
@@ -304,6 +324,7 @@ impl Ledger {
             group: e.group,
             no_echo: e.no_echo,
             ttl_seconds,
+            latest: e.latest,
         };
         let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else {
             return;
@@ -332,6 +353,7 @@ impl Ledger {
             group: e.message,
             no_echo: false,
             ttl_seconds: 0,
+            latest: None,
         };
         let Some(id) = self.record_attempt(findings, at, session, e.ack_id, content) else {
             return;

@@ -1,6 +1,6 @@
 //! Checks recorded histories of Web PubSub clients against the service's delivery guarantees.
 //!
-//! The checker depends on neither the protocol crate nor the gateway, so it can't share their bugs. The same
+//! The checker depends on neither the core nor the gateway, so it can't share their bugs. The same
 //! [`check`] serves the simulation, which pushes [`Event`]s into a [`History`], and tests of real processes,
 //! which write JSON lines for the `oncewire-check` command.
 //!
@@ -57,7 +57,7 @@
 //! | `resumed` | `connection` | | the same session continues on another socket |
 //! | `closed` | `connection` | `code` (int), `reason`, `by` (`"server"` or `"client"`) | the session ended permanently: close 1000, 1003, 1007, 1008, 1009, a refused recovery, or the client gave up |
 //! | `join`, `leave` | `connection`, `group` | `ack_id` | **before** the request is handed to the socket; again for each resend |
-//! | `publish` | `connection`, `group`, `message` | `ack_id`, `no_echo` (bool), `ttl_seconds` (int), `lane`, `at_ms` (int) | **before** the request is handed to the socket; again for each resend |
+//! | `publish` | `connection`, `group`, `message` | `ack_id`, `no_echo` (bool), `ttl_seconds` (int), `latest`, `lane`, `at_ms` (int) | **before** the request is handed to the socket; again for each resend |
 //! | `user_event` | `connection`, `message` | `ack_id` | **before** the request is handed to the socket; again for each resend |
 //! | `called` | `connection`, `message`, `id` | `state` | an event handler is called with a user event |
 //! | `handled` | `connection`, `message`, `success` (bool) | `reply`, `state` | **before** the handler's response is handed to the service |
@@ -109,6 +109,9 @@
 //!   name their own lane, and order is checked only within a lane.
 //! * `ttl_seconds` above 0: the message may expire. It must arrive only if `at_ms` on the `publish` and on
 //!   the subscriber's `quiesced` show that it had not expired.
+//! * `latest` marks a message that was sent with that flag, and names its publisher: the connection id, or one
+//!   name for all REST callers. A session may miss the message only if a later one with the same publisher and
+//!   group can have been addressed to it. By `quiesced`, that one must have arrived, unless it may have expired.
 //! * `at_ms`: milliseconds since the Unix epoch, from a clock that the gateway shares and that doesn't jump.
 //!   It is used only for `ttl_seconds`.
 //! * If a REST call adds a session to a group or removes it, the session's recorder writes a `join` or
@@ -171,6 +174,7 @@ mod event;
 mod findings;
 mod handlers;
 mod history;
+mod latest;
 mod ledger;
 mod membership;
 mod sequence;
@@ -195,8 +199,9 @@ pub fn check(history: &History) -> Verdict {
     let mut findings = findings::Findings::new(history);
     let causality = causality::Causality::new(&mut findings);
     let ledger = ledger::Ledger::new(&mut findings);
-    sequence::check(&mut findings, &ledger);
-    deliveries::check(&mut findings, &ledger, &causality);
+    let values = latest::Values::new(&ledger, &causality);
+    sequence::check(&mut findings, &ledger, &values);
+    deliveries::check(&mut findings, &ledger, &causality, &values);
     handlers::check(&mut findings, &ledger, &causality);
     streams::check(&mut findings);
     findings.into_verdict()

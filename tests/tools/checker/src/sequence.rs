@@ -3,13 +3,14 @@
 use crate::event::{Event, Message};
 use crate::findings::Findings;
 use crate::history::{Name, Position};
+use crate::latest::Values;
 use crate::ledger::Ledger;
 use crate::verdict::ViolationKind;
 
 /// The first integer that a JavaScript number can't distinguish from its successor.
 const JS_INTEGER_LIMIT: u64 = 1 << 53;
 
-pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
+pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger, values: &Values<'_>) {
     let mut all: Vec<SequenceIds> = ledger
         .sessions
         .iter()
@@ -35,7 +36,8 @@ pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
                 Event::SequenceAck(e) => ids.acked = ids.acked.max(e.sequence_id),
                 Event::Received(e) => {
                     if let Some(id) = valid_sequence_id(findings, at, e, settings.reliable) {
-                        ids.on_received(findings, ledger, at, e, id);
+                        let may_skip = |message| may_skip(ledger, values, session, at, message);
+                        ids.on_received(findings, may_skip, at, e, id);
                     }
                 }
                 Event::Delivered(e) => {
@@ -47,6 +49,21 @@ pub(crate) fn check(findings: &mut Findings<'_>, ledger: &Ledger) {
             }
         }
     }
+}
+
+/// Returns true if the message may have expired, or may have been replaced at `session` by `at`.
+fn may_skip(
+    ledger: &Ledger,
+    values: &Values<'_>,
+    session: u32,
+    at: Position,
+    message: Name,
+) -> bool {
+    ledger.requests_of(message).any(|request| {
+        let request = &ledger.requests[request as usize];
+        let mut successors = values.successors(request, session, Some(at));
+        request.content.ttl_seconds > 0 || successors.next().is_some()
+    })
 }
 
 /// One session's sequence ids.
@@ -80,7 +97,7 @@ impl SequenceIds {
     fn on_received(
         &mut self,
         findings: &mut Findings<'_>,
-        ledger: &Ledger,
+        may_skip: impl Fn(Name) -> bool,
         at: Position,
         e: &Message<Name>,
         id: u64,
@@ -94,13 +111,8 @@ impl SequenceIds {
                 .partition_point(|issued| issued.id <= self.acked)
         });
         self.cursor = Some(here + 1);
-        let may_expire = |message| {
-            ledger
-                .requests_of(message)
-                .any(|r| ledger.requests[r as usize].content.ttl_seconds > 0)
-        };
         for issued in &self.issued[owed.min(here)..here] {
-            if issued.id > self.acked && !may_expire(issued.message) {
+            if issued.id > self.acked && !may_skip(issued.message) {
                 findings.violation(
                     ViolationKind::RedeliverySkipped,
                     [issued.at, at],
@@ -119,7 +131,7 @@ impl SequenceIds {
                 findings.statistics.redelivered_frames_judged += 1;
                 issued.compare(findings, at, e);
             }
-            Some(issued) if !may_expire(e.message) => {
+            Some(issued) if !may_skip(e.message) => {
                 self.cursor = Some(here);
                 findings.violation(ViolationKind::SequenceIdInGap, [issued.at, at], |history| {
                     format!(
@@ -130,7 +142,7 @@ impl SequenceIds {
                 });
             }
             // A message that was skipped as expired can arrive later, for example after a restart with an
-            // earlier clock.
+            // earlier clock. So can a replaced one, from a gateway that lags.
             _ => self.issued.insert(
                 here,
                 IssuedId {

@@ -80,6 +80,8 @@ statistics! {
     must_arrive_by_precedence,
     /// Pairs that were exempt because the message may have expired.
     must_arrive_unless_expired,
+    /// Pairs that were exempt because a later `latest` message may have replaced the message.
+    must_arrive_unless_replaced,
     /// Pairs where the message must not arrive, because the session was in the group only at another time.
     must_not_arrive,
     /// Messages with `no_echo` whose publisher certainly was a member.

@@ -32,8 +32,10 @@ pub fn request(connection: &str, message: &Upstream, at_ms: Option<u64>) -> Opti
             ack_id,
             no_echo,
             ttl_seconds,
+            is_latest,
             ..
         } => Event::Publish(Publish {
+            latest: is_latest.then(|| connection.clone()),
             connection,
             group: group.to_string(),
             message: marker_in(payload)?,

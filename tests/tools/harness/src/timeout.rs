@@ -10,7 +10,6 @@ const VARIABLE: &str = "ONCEWIRE_TEST_TIMEOUT_SECONDS";
 ///
 /// # Panics
 /// Panics if the variable is not a positive integer.
-#[expect(clippy::panic, reason = "this fails the test")]
 pub fn hang_timeout(default: Duration) -> Duration {
     let Some(value) = std::env::var_os(VARIABLE) else {
         return default;

@@ -146,8 +146,7 @@ impl Token {
 }
 
 fn signature<M: Mac + KeyInit>(input: &str, key: &[u8]) -> String {
-    #[expect(clippy::expect_used, reason = "HMAC accepts a key of any length")]
-    let mac = <M as Mac>::new_from_slice(key).expect("a valid key");
+    let mac = M::new_from_slice(key).expect("a valid key");
     BASE64_URL_SAFE_NO_PAD.encode(mac.chain_update(input).finalize().into_bytes())
 }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 #[test]
 fn generated_wire_messages_are_current() {
     let package = "azure.webpubsub";
-    let protocol = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../protocol");
+    let protocol = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../protocol");
     let descriptors = protox::compile(["webpubsub.proto"], [protocol.join("proto")]).unwrap();
     let out = std::env::temp_dir().join(format!("{package}-{}", std::process::id()));
     fs::create_dir_all(&out).unwrap();
@@ -23,7 +23,7 @@ fn generated_wire_messages_are_current() {
         .unwrap();
     let generated = fs::read_to_string(out.join(format!("{package}.rs"))).unwrap();
     fs::remove_dir_all(out).unwrap();
-    let committed = protocol.join("common/src/wire/protobuf/generated.rs");
+    let committed = protocol.join("src/wire/protobuf/generated.rs");
     if std::env::var_os("REGENERATE").is_some() {
         fs::write(&committed, &generated).unwrap();
     }

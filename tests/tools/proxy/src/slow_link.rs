@@ -2,6 +2,8 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,6 +32,7 @@ pub struct SlowLink {
     address: SocketAddr,
     speed: watch::Sender<LinkSpeed>,
     upload_speed: watch::Sender<LinkSpeed>,
+    downloaded_bytes: Arc<AtomicU64>,
     accept_task: JoinHandle<()>,
 }
 
@@ -43,6 +46,8 @@ impl SlowLink {
         let address = listener.local_addr()?;
         let (speed, speeds) = watch::channel(LinkSpeed::default());
         let (upload_speed, upload_speeds) = watch::channel(LinkSpeed::default());
+        let downloaded_bytes = Arc::default();
+        let counter = Arc::clone(&downloaded_bytes);
         let accept_task = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
@@ -51,6 +56,7 @@ impl SlowLink {
                     upstream,
                     speeds.clone(),
                     upload_speeds.clone(),
+                    Arc::clone(&counter),
                 ));
             }
         });
@@ -58,6 +64,7 @@ impl SlowLink {
             address,
             speed,
             upload_speed,
+            downloaded_bytes,
             accept_task,
         })
     }
@@ -65,6 +72,11 @@ impl SlowLink {
     /// Returns the address that it listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns the number of bytes that the server has sent to all clients, including those that are on their way.
+    pub fn downloaded_bytes(&self) -> u64 {
+        self.downloaded_bytes.load(Ordering::Relaxed)
     }
 
     /// Sets the speed from the server to all clients, also for the bytes that are on their way.
@@ -92,15 +104,17 @@ async fn serve(
     upstream: SocketAddr,
     speed: watch::Receiver<LinkSpeed>,
     upload_speed: watch::Receiver<LinkSpeed>,
+    downloaded_bytes: Arc<AtomicU64>,
 ) -> io::Result<()> {
     let server = TcpStream::connect(upstream).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
+    let uploaded_bytes = AtomicU64::default();
     tokio::select! {
-        result = forward(from_client, to_server, upload_speed) => result,
-        result = forward(from_server, to_client, speed) => result,
+        result = forward(from_client, to_server, upload_speed, &uploaded_bytes) => result,
+        result = forward(from_server, to_client, speed, &downloaded_bytes) => result,
     }
 }
 
@@ -108,16 +122,22 @@ async fn forward(
     source: OwnedReadHalf,
     target: OwnedWriteHalf,
     speed: watch::Receiver<LinkSpeed>,
+    bytes: &AtomicU64,
 ) -> io::Result<()> {
     let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
-    tokio::try_join!(read(source, sender), write(target, chunks, speed))?;
+    tokio::try_join!(read(source, sender, bytes), write(target, chunks, speed))?;
     Ok(())
 }
 
-async fn read(mut source: OwnedReadHalf, chunks: mpsc::Sender<Chunk>) -> io::Result<()> {
+async fn read(
+    mut source: OwnedReadHalf,
+    chunks: mpsc::Sender<Chunk>,
+    bytes: &AtomicU64,
+) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES_MAX];
     loop {
         let count = source.read(&mut buffer).await?;
+        bytes.fetch_add(count as u64, Ordering::Relaxed);
         let chunk = (Instant::now(), buffer[..count].to_vec());
         if count == 0 || chunks.send(chunk).await.is_err() {
             return Ok(());

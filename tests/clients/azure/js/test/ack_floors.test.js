@@ -5,9 +5,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { ALL_GROUPS, Client, NO_RETRIES } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { sleep, until } from "../../../support/js/waiting.js";
+import { ALL_GROUPS, Client, NO_RETRIES } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { sleep, until } from "../../../../tools/js/waiting.js";
 
 /** About 1,000 messages a second, on a machine that can. */
 const PER_TICK = 20;

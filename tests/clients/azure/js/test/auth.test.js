@@ -3,13 +3,13 @@ import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test } from "node:test";
 
-import { Client, clientUrl } from "../../../support/js/client.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
 import {
   ACCESS_KEY,
   Gateway,
   SECONDARY_ACCESS_KEY,
-} from "../../../support/js/gateway.js";
-import { ProxyProcess } from "../../../support/js/proxy.js";
+} from "../../../../tools/js/gateway.js";
+import { ProxyProcess } from "../../../../tools/js/proxy.js";
 
 // What the server SDK signs with; it lets a test choose every claim.
 const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))(

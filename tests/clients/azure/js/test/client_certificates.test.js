@@ -6,11 +6,11 @@ import { readFileSync, writeFileSync } from "node:fs";
 import https from "node:https";
 import { after, test } from "node:test";
 
-import { Application } from "../../../support/js/application.js";
-import { logged, upgradeStatus, urlWith } from "../../../support/js/bearer.js";
-import { certificate } from "../../../support/js/certificates.js";
-import { clientUrl } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
+import { Application } from "../../../../tools/js/application.js";
+import { logged, upgradeStatus, urlWith } from "../../../../tools/js/bearer.js";
+import { certificate } from "../../../../tools/js/certificates.js";
+import { clientUrl } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
 
 const application = await Application.start("chat");
 after(() => application.stop());

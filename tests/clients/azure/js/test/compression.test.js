@@ -8,17 +8,17 @@ import {
   assertExactlyOnceWithCompression,
   CONFIG,
   prose,
-} from "../../../support/js/compression.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { Link } from "../../../support/js/link.js";
-import { startAzure } from "../../../support/js/members.js";
+} from "../../../../tools/js/compression.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { Link } from "../../../../tools/js/link.js";
+import { startAzure } from "../../../../tools/js/members.js";
 import {
   python,
   repositoryFile,
   startCommand,
-} from "../../../support/js/processes.js";
-import { RawClient } from "../../../support/js/raw_client.js";
-import { until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/processes.js";
+import { RawClient } from "../../../../tools/js/raw_client.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 /** Starts a member on Python's `websockets`. See `members.js`. */
 async function startPython(t, { url, group }) {
@@ -29,7 +29,7 @@ async function startPython(t, { url, group }) {
     const [[name, value]] = Object.entries(JSON.parse(line));
     events[name].push(value);
   }
-  const script = "tests/sdk/python/support/websockets_member.py";
+  const script = "tests/clients/azure/python/support/websockets_member.py";
   const args = [repositoryFile(script), url, group];
   const { child } = startCommand(python(), args, { onLine });
   t.after(() => child.kill("SIGKILL"));

@@ -17,26 +17,26 @@ import {
   accept,
   refuse,
   reply,
-} from "../../../support/js/application.js";
+} from "../../../../tools/js/application.js";
 import {
   ALL_GROUPS,
   Client,
   NO_RETRIES,
   clientUrl,
-} from "../../../support/js/client.js";
+} from "../../../../tools/js/client.js";
 import {
   ACCESS_KEY,
   Gateway,
   SECONDARY_ACCESS_KEY,
-} from "../../../support/js/gateway.js";
+} from "../../../../tools/js/gateway.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
   refusal,
-} from "../../../support/js/json_client.js";
-import { RawClient } from "../../../support/js/raw_client.js";
-import { serviceOf } from "../../../support/js/service.js";
+} from "../../../../tools/js/json_client.js";
+import { RawClient } from "../../../../tools/js/raw_client.js";
+import { serviceOf } from "../../../../tools/js/service.js";
 
 const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))(
   "jsonwebtoken",

@@ -5,15 +5,18 @@ import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { test } from "node:test";
 
-import { clientUrl } from "../../../support/js/client.js";
-import { assertRefusesForgeries } from "../../../support/js/forged_events.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { freePort } from "../../../support/js/ports.js";
-import { repositoryFile, startCommand } from "../../../support/js/processes.js";
-import { KEY_OF_DEV, Reader } from "../../../support/js/reader.js";
-import { callRest, fetchRest } from "../../../support/js/service.js";
-import { until, within } from "../../../support/js/waiting.js";
+import { clientUrl } from "../../../../tools/js/client.js";
+import { assertRefusesForgeries } from "../../../../tools/js/forged_events.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient } from "../../../../tools/js/json_client.js";
+import { freePort } from "../../../../tools/js/ports.js";
+import {
+  repositoryFile,
+  startCommand,
+} from "../../../../tools/js/processes.js";
+import { KEY_OF_DEV, Reader } from "../../../../tools/js/reader.js";
+import { callRest, fetchRest } from "../../../../tools/js/service.js";
+import { until, within } from "../../../../tools/js/waiting.js";
 
 const folder = "web-demo/event-handler";
 

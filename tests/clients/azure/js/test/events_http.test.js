@@ -12,11 +12,11 @@ import {
   Gate,
   refuse,
   reply,
-} from "../../../support/js/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { JsonClient, refusal } from "../../../support/js/json_client.js";
-import { until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient, refusal } from "../../../../tools/js/json_client.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 /** The delays of retries shrink with the timeout. */
 const QUICK_RETRIES = "timeout_seconds = 10";

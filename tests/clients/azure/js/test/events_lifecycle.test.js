@@ -10,19 +10,22 @@ import {
   Gate,
   accept,
   reply,
-} from "../../../support/js/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
-import { IS_FULL_SIZE } from "../../../support/js/deployment.js";
-import { Gateway } from "../../../support/js/gateway.js";
+} from "../../../../tools/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../../tools/js/client.js";
+import { IS_FULL_SIZE } from "../../../../tools/js/deployment.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
-} from "../../../support/js/json_client.js";
-import { repositoryFile, startCommand } from "../../../support/js/processes.js";
-import { RawClient } from "../../../support/js/raw_client.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { hangTimeoutMs, until, within } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/json_client.js";
+import {
+  repositoryFile,
+  startCommand,
+} from "../../../../tools/js/processes.js";
+import { RawClient } from "../../../../tools/js/raw_client.js";
+import { serviceOf } from "../../../../tools/js/service.js";
+import { hangTimeoutMs, until, within } from "../../../../tools/js/waiting.js";
 
 const application = await Application.start("chat", "brief", "storm!");
 const toml = `
@@ -256,6 +259,8 @@ test("after a gateway is killed during a call, the event is delivered again with
 test("after a gateway is killed following the handler's response, there is one reply and all calls have one id", async (t) => {
   const ROUNDS = 4;
   const client = await Client.connect(t, gateway, NO_RETRIES);
+  // A kill loses a `connected` event that is still on its way.
+  await application.seen("chat", 1, "connected");
   const handled = new Set();
   application.answer("chat", "user", ({ data, context }) => {
     const isFirst = !handled.has(data);
@@ -341,7 +346,7 @@ test("a storm of sessions resumes without a call to the application", async (t) 
   const lines = [];
   const storm = startCommand(
     process.execPath,
-    [repositoryFile("tests/support/js/storm_process.js"), url, `${SESSIONS}`],
+    [repositoryFile("tests/tools/js/storm_process.js"), url, `${SESSIONS}`],
     {
       onLine: (stream, line) =>
         lines.push(stream === "stdout" ? JSON.parse(line) : { error: line }),

@@ -12,12 +12,12 @@ import { test } from "node:test";
 import { WebPubSubEventHandler } from "@azure/web-pubsub-express";
 import express from "express";
 
-import { clientUrl } from "../../../support/js/client.js";
-import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
-import { GatewayLog } from "../../../support/js/gateway_log.js";
-import { JsonClient, refusal } from "../../../support/js/json_client.js";
-import { start } from "../../../support/js/processes.js";
-import { until } from "../../../support/js/waiting.js";
+import { clientUrl } from "../../../../tools/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../../../tools/js/gateway.js";
+import { GatewayLog } from "../../../../tools/js/gateway_log.js";
+import { JsonClient, refusal } from "../../../../tools/js/json_client.js";
+import { start } from "../../../../tools/js/processes.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const PUBLIC_URLS = [
   "https://chat.example.com",

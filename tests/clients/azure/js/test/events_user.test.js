@@ -16,17 +16,17 @@ import {
   accept,
   refuse,
   reply,
-} from "../../../support/js/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
+} from "../../../../tools/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
-} from "../../../support/js/json_client.js";
-import { ProtobufClient, any } from "../../../support/js/protobuf_client.js";
-import { RawClient } from "../../../support/js/raw_client.js";
-import { inParallel, until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/json_client.js";
+import { ProtobufClient, any } from "../../../../tools/js/protobuf_client.js";
+import { RawClient } from "../../../../tools/js/raw_client.js";
+import { inParallel, until } from "../../../../tools/js/waiting.js";
 
 /** The id of the event with ack id 0: an event that is sent again has the same one. */
 const FIRST_ID_OF_ACKS = 10n ** 15n;

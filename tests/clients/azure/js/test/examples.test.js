@@ -6,14 +6,14 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
-import { GatewayLog } from "../../../support/js/gateway_log.js";
+import { GatewayLog } from "../../../../tools/js/gateway_log.js";
 import {
   binary,
   python,
   repositoryFile,
   startCommand,
-} from "../../../support/js/processes.js";
-import { PATIENCE_MS, until, within } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/processes.js";
+import { PATIENCE_MS, until, within } from "../../../../tools/js/waiting.js";
 
 /** For each example, what it must print. */
 const EXAMPLES = {

@@ -5,20 +5,20 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
-import { Client } from "../../../support/js/client.js";
+import { Client } from "../../../../tools/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../../../support/js/deployment.js";
-import { ACCESS_KEY } from "../../../support/js/gateway.js";
+} from "../../../../tools/js/deployment.js";
+import { ACCESS_KEY } from "../../../../tools/js/gateway.js";
 import {
   python,
   repositoryFile,
   startCommand,
-} from "../../../support/js/processes.js";
-import { fetchRest } from "../../../support/js/service.js";
-import { PATIENCE_MS, sleep, until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/processes.js";
+import { fetchRest } from "../../../../tools/js/service.js";
+import { PATIENCE_MS, sleep, until } from "../../../../tools/js/waiting.js";
 
 const AGENTS = 7;
 const [TASKS, GATEWAY_KILLS, FAULT_INTERVAL] = IS_FULL_SIZE
@@ -80,7 +80,7 @@ class Fleet {
       if (line.includes('"hang"')) this.start(subscription, route);
     };
     const args = [
-      repositoryFile("tests/sdk/python/support/fleet_worker.py"),
+      repositoryFile("tests/clients/azure/python/support/fleet_worker.py"),
       subscription,
       this.folder,
     ];

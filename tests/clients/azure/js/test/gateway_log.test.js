@@ -6,12 +6,12 @@ import os from "node:os";
 import path from "node:path";
 import { after, test } from "node:test";
 
-import { Gateway } from "../../../support/js/gateway.js";
-import { GatewayFault, GatewayLog } from "../../../support/js/gateway_log.js";
-import { repositoryFile } from "../../../support/js/processes.js";
-import { Reader } from "../../../support/js/reader.js";
-import { fetchRest } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { GatewayFault, GatewayLog } from "../../../../tools/js/gateway_log.js";
+import { repositoryFile } from "../../../../tools/js/processes.js";
+import { Reader } from "../../../../tools/js/reader.js";
+import { fetchRest } from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const ERROR = "2027-01-02T03:04:05.678901Z ERROR oncewire: broken";
 const PANIC = "thread 'broken' panicked at src/lib.rs:1:1:";
@@ -45,7 +45,7 @@ async function asTest(work) {
 /** Runs a test file that has `test`, `after`, `until`, and `start(t)` for a fake gateway. */
 async function runTestFile(body, env) {
   const file = path.join(folder, "inner.test.js");
-  const support = repositoryFile("tests/support/js");
+  const support = repositoryFile("tests/tools/js");
   await writeFile(path.join(folder, "package.json"), '{ "type": "module" }');
   await writeFile(
     file,

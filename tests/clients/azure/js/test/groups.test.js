@@ -12,9 +12,9 @@ import {
   WebPubSubJsonReliableProtocol,
 } from "@azure/web-pubsub-client";
 
-import { ALL_GROUPS, Client, NO_RETRIES } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { until } from "../../../support/js/waiting.js";
+import { ALL_GROUPS, Client, NO_RETRIES } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const PROTOCOLS = {
   reliable: WebPubSubJsonReliableProtocol(),
@@ -151,7 +151,7 @@ test("hubs are isolated, and their names are case-insensitive", async (t) => {
 
 test("the older URL form with the hub in the query works", async (t) => {
   const gateway = await Gateway.start(t);
-  const { clientUrl } = await import("../../../support/js/client.js");
+  const { clientUrl } = await import("../../../../tools/js/client.js");
   const made = new URL(await clientUrl(gateway.endpoint));
   for (const path of ["/client", "/client/"]) {
     const url = new URL(made);

@@ -5,9 +5,9 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 
-import { binary } from "../../../support/js/processes.js";
-import { dev, Reader } from "../../../support/js/reader.js";
-import { until } from "../../../support/js/waiting.js";
+import { binary } from "../../../../tools/js/processes.js";
+import { dev, Reader } from "../../../../tools/js/reader.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 /** Returns the help of a command and of all commands below it. */
 function helpTexts(...command) {
@@ -80,7 +80,7 @@ test("the other examples, beside oncewire dev", async (t) => {
       await until(
         "the join",
         () =>
-          running.errors.includes("listening to lobby") ||
+          running.errors.includes("listening to lobby in the hub chat") ||
           running.child.exitCode !== null,
       );
       await reader.run("seq -f 'number %g' 10 | oncewire send lobby").done();

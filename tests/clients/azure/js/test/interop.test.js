@@ -10,11 +10,11 @@ import {
   WebPubSubJsonReliableProtocol,
 } from "@azure/web-pubsub-client";
 
-import { Client } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { ProtobufClient, any } from "../../../support/js/protobuf_client.js";
-import { RemoteClient } from "../../../support/js/remote_client.js";
-import { RawClient } from "../../../support/js/raw_client.js";
+import { Client } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { ProtobufClient, any } from "../../../../tools/js/protobuf_client.js";
+import { RemoteClient } from "../../../../tools/js/remote_client.js";
+import { RawClient } from "../../../../tools/js/raw_client.js";
 
 const GROUP = "everybody";
 

@@ -10,22 +10,22 @@ import {
   Gate,
   refuse,
   reply,
-} from "../../../support/js/application.js";
-import { Client } from "../../../support/js/client.js";
+} from "../../../../tools/js/application.js";
+import { Client } from "../../../../tools/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../../../support/js/deployment.js";
-import { ProtobufClient } from "../../../support/js/protobuf_client.js";
-import { DOWN } from "../../../support/js/proxy.js";
-import { VERSIONS } from "../../../support/js/versions.js";
+} from "../../../../tools/js/deployment.js";
+import { ProtobufClient } from "../../../../tools/js/protobuf_client.js";
+import { DOWN } from "../../../../tools/js/proxy.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
 import {
   inParallel,
   sleep,
   until,
   within,
-} from "../../../support/js/waiting.js";
+} from "../../../../tools/js/waiting.js";
 
 /** A round must fit into the 256 responses that a session keeps. */
 const { KILLS, PER_ROUND } = IS_FULL_SIZE

@@ -7,13 +7,13 @@ import { once } from "node:events";
 import http from "node:http";
 import { describe, test } from "node:test";
 
-import { Hub } from "../../../../clients/typescript/dist/server.js";
-import { clientUrl } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { Downstream, Upstream } from "../../../support/js/protobuf_client.js";
-import { fetchRest, serviceOf } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+import { Hub } from "../../../../../clients/typescript/dist/server.js";
+import { clientUrl } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient } from "../../../../tools/js/json_client.js";
+import { Downstream, Upstream } from "../../../../tools/js/protobuf_client.js";
+import { fetchRest, serviceOf } from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const SUBPROTOCOLS = [
   "json.webpubsub.azure.v1",

@@ -6,15 +6,15 @@ import { readFile, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { certificate } from "../../../support/js/certificates.js";
-import { clientUrl } from "../../../support/js/client.js";
-import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
-import { JsonClient, refusal } from "../../../support/js/json_client.js";
-import { freePort } from "../../../support/js/ports.js";
-import { Reader } from "../../../support/js/reader.js";
-import { recordingHandler } from "../../../support/js/recording_handler.js";
-import { fetchRest } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+import { certificate } from "../../../../tools/js/certificates.js";
+import { clientUrl } from "../../../../tools/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient, refusal } from "../../../../tools/js/json_client.js";
+import { freePort } from "../../../../tools/js/ports.js";
+import { Reader } from "../../../../tools/js/reader.js";
+import { recordingHandler } from "../../../../tools/js/recording_handler.js";
+import { fetchRest } from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const configFile = (gateway) => path.join(gateway.folder, "oncewire.toml");
 

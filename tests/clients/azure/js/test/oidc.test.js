@@ -18,23 +18,23 @@ import {
   restStatus,
   upgradeStatus,
   urlWith,
-} from "../../../support/js/bearer.js";
-import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
+} from "../../../../tools/js/bearer.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../../tools/js/client.js";
 import {
   ACCESS_KEY,
   Gateway,
   SECONDARY_ACCESS_KEY,
-} from "../../../support/js/gateway.js";
+} from "../../../../tools/js/gateway.js";
 import {
   AUDIENCE,
   Issuer,
   newKey,
   now,
   publicPart,
-} from "../../../support/js/issuer.js";
-import { page } from "../../../support/js/pages.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/issuer.js";
+import { page } from "../../../../tools/js/pages.js";
+import { serviceOf } from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const [rsa, ec, ed] = ["RS256", "ES256", "EdDSA"].map((alg) => newKey(alg));
 const [issuer, restOnly, custom] = await Promise.all([
@@ -492,7 +492,16 @@ test("a skewed clock, a list of audiences and a missing kid are accepted, and so
   assert.equal(await upgradeStatus(await clientUrl(gateway.endpoint)), 101);
 });
 
-test("a modulus with a leading zero works; weak keys and keys for other uses do not", async (t) => {
+test("a key set may start with a byte order mark", async (t) => {
+  const marked = await Issuer.start([rsa]);
+  const body = `\ufeff${JSON.stringify({ keys: [publicPart(rsa)] })}`;
+  await marked.setFaults({ "/jwks": { body } });
+  const own = await Gateway.start(t, { toml: marked.toml() });
+  await keysFetched(own, marked);
+  assert.equal(await restStatus(own, marked.sign()), 202);
+});
+
+test("a modulus with a leading zero or empty key_ops work; weak keys and keys for other uses do not", async (t) => {
   const [odd, weak, secret] = [
     await Issuer.start([rsa]),
     newKey("RS256", 1024),
@@ -505,6 +514,7 @@ test("a modulus with a leading zero works; weak keys and keys for other uses do 
   const variants = {
     zero: { n },
     padded: { n: `${rsa.n}==` },
+    dotnet: { key_ops: [] },
     enc: { use: "enc" },
     wrap: { key_ops: ["wrapKey"] },
     pss: { alg: "PS256" },
@@ -525,7 +535,7 @@ test("a modulus with a leading zero works; weak keys and keys for other uses do 
   await odd.setFaults({ "/jwks": { body: JSON.stringify({ keys }) } });
   const own = await Gateway.start(t, { toml: odd.toml() });
   await keysFetched(own, odd);
-  for (const kid of ["zero", "padded"])
+  for (const kid of ["zero", "padded", "dotnet"])
     assert.equal(await restStatus(own, odd.sign({}, { kid })), 202, kid);
   for (const kid of ["enc", "wrap", "pss", undefined])
     assert.equal(await restStatus(own, odd.sign({}, { kid })), 401, kid);

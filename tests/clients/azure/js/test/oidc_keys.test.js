@@ -12,17 +12,17 @@ import {
   keysFetched,
   logged,
   restStatus,
-} from "../../../support/js/bearer.js";
-import { certificate } from "../../../support/js/certificates.js";
-import { Gateway } from "../../../support/js/gateway.js";
+} from "../../../../tools/js/bearer.js";
+import { certificate } from "../../../../tools/js/certificates.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
 import {
   DISCOVERY,
   Issuer,
   newKey,
   publicPart,
-} from "../../../support/js/issuer.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { inParallel, until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/issuer.js";
+import { serviceOf } from "../../../../tools/js/service.js";
+import { inParallel, until } from "../../../../tools/js/waiting.js";
 
 const BOTH = 'for = ["rest", "clients"]';
 const DOCUMENT_BYTES_MAX = 256 * 1024;

@@ -8,20 +8,20 @@ import { describe, test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 
 import express from "express";
-import { WebPubSubEventHandler } from "web-pubsub-express-1.1";
+import { WebPubSubEventHandler } from "@azure/web-pubsub-express";
 
-import { Client, clientUrl } from "../../../support/js/client.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../../../support/js/deployment.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { ProtobufClient } from "../../../support/js/protobuf_client.js";
-import { callRest, serviceOf } from "../../../support/js/service.js";
-import { VERSIONS } from "../../../support/js/versions.js";
-import { until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/deployment.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient } from "../../../../tools/js/json_client.js";
+import { ProtobufClient } from "../../../../tools/js/protobuf_client.js";
+import { callRest, serviceOf } from "../../../../tools/js/service.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const { STEPS, KILLS } = IS_FULL_SIZE
   ? { STEPS: 1_000, KILLS: 20 }

@@ -2,11 +2,11 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { ALL_GROUPS, Client } from "../../../support/js/client.js";
-import { Deployment, DEPLOYMENTS } from "../../../support/js/deployment.js";
-import { UP } from "../../../support/js/proxy.js";
-import { callRest, serviceOf } from "../../../support/js/service.js";
-import { VERSIONS } from "../../../support/js/versions.js";
+import { ALL_GROUPS, Client } from "../../../../tools/js/client.js";
+import { Deployment, DEPLOYMENTS } from "../../../../tools/js/deployment.js";
+import { UP } from "../../../../tools/js/proxy.js";
+import { callRest, serviceOf } from "../../../../tools/js/service.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
 
 /** Sends through the server SDK with these headers, and returns the response. */
 async function send(gateway, text, customHeaders) {

@@ -6,11 +6,11 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client, NO_RETRIES } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { History, Recorder } from "../../../support/js/history.js";
-import { CUTS, ProxyProcess } from "../../../support/js/proxy.js";
-import { until } from "../../../support/js/waiting.js";
+import { Client, NO_RETRIES } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { History, Recorder } from "../../../../tools/js/history.js";
+import { CUTS, ProxyProcess } from "../../../../tools/js/proxy.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const SENDS = 500;
 

@@ -1,15 +1,15 @@
 /**
- * Rate limits as the official client meets them. protocol/src/hub/tests/rate_limit.rs tests the exact limits with a clock of its own.
+ * Rate limits as the official client meets them. core/src/hub/tests/rate_limit.rs tests the exact limits with a clock of its own.
  */
 import assert from "node:assert/strict";
 import { rename, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { Client, NO_RETRIES } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { ProxyProcess } from "../../../support/js/proxy.js";
-import { sleep, until } from "../../../support/js/waiting.js";
+import { Client, NO_RETRIES } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { ProxyProcess } from "../../../../tools/js/proxy.js";
+import { sleep, until } from "../../../../tools/js/waiting.js";
 
 async function counter(gateway, name) {
   const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();

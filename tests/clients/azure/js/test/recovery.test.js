@@ -11,11 +11,11 @@ import {
   Client,
   NO_RETRIES,
   clientUrl,
-} from "../../../support/js/client.js";
-import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
-import { CUTS, DOWN, ProxyProcess, UP } from "../../../support/js/proxy.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { sleep, until, within } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../../../tools/js/gateway.js";
+import { CUTS, DOWN, ProxyProcess, UP } from "../../../../tools/js/proxy.js";
+import { serviceOf } from "../../../../tools/js/service.js";
+import { sleep, until, within } from "../../../../tools/js/waiting.js";
 
 const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))(
   "jsonwebtoken",

@@ -7,13 +7,17 @@ import {
   Gate,
   accept,
   reply,
-} from "../../../support/js/application.js";
-import { Client, clientUrl } from "../../../support/js/client.js";
-import { DEPLOYMENTS, Deployment } from "../../../support/js/deployment.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { Link } from "../../../support/js/link.js";
-import { callRest, fetchRest, serviceOf } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/application.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
+import { DEPLOYMENTS, Deployment } from "../../../../tools/js/deployment.js";
+import { JsonClient } from "../../../../tools/js/json_client.js";
+import { Link } from "../../../../tools/js/link.js";
+import {
+  callRest,
+  fetchRest,
+  serviceOf,
+} from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const TEXT = { contentType: "text/plain" };
 

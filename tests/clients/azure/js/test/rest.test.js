@@ -6,11 +6,11 @@ import { test } from "node:test";
 
 import { odata } from "@azure/web-pubsub";
 
-import { Client } from "../../../support/js/client.js";
-import { Gateway, SECONDARY_ACCESS_KEY } from "../../../support/js/gateway.js";
-import { ProxyProcess, DOWN } from "../../../support/js/proxy.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+import { Client } from "../../../../tools/js/client.js";
+import { Gateway, SECONDARY_ACCESS_KEY } from "../../../../tools/js/gateway.js";
+import { ProxyProcess, DOWN } from "../../../../tools/js/proxy.js";
+import { serviceOf } from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 /** Names that SDK and gateway have to encode and decode alike. */
 const NAMES = ["a b", "a/b", "a+b", "a%2Fb", "é", "!*'()", "?", "#"];

@@ -6,21 +6,21 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client, clientUrl } from "../../../support/js/client.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../../../support/js/deployment.js";
+} from "../../../../tools/js/deployment.js";
 import {
   python,
   repositoryFile,
   startCommand,
-} from "../../../support/js/processes.js";
-import { DOWN } from "../../../support/js/proxy.js";
-import { callRest, serviceOf } from "../../../support/js/service.js";
-import { VERSIONS } from "../../../support/js/versions.js";
-import { hangTimeoutMs, until, within } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/processes.js";
+import { DOWN } from "../../../../tools/js/proxy.js";
+import { callRest, serviceOf } from "../../../../tools/js/service.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
+import { hangTimeoutMs, until, within } from "../../../../tools/js/waiting.js";
 
 /** Each round has one kill. A multiple of `LANES` publishes keeps a number in the same lane in all rounds. */
 const { ROUNDS, PER_ROUND, CUT_BYTES_MAX } = IS_FULL_SIZE
@@ -58,7 +58,7 @@ function pythonClient(kind, lanes) {
   const start = async (t, route, hub, group) => {
     const [lines, errors] = [[], []];
     const args = [
-      repositoryFile("tests/sdk/python/support/publisher.py"),
+      repositoryFile("tests/clients/azure/python/support/publisher.py"),
       kind,
       await clientUrl(route.endpoint, { hub }),
       group,

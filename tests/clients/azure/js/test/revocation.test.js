@@ -2,15 +2,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { WebPubSubClient } from "@azure/web-pubsub-client";
 import { decodeJwt } from "jose";
-import { WebPubSubClient as NewerClient } from "web-pubsub-client-1.1";
 
-import { Client, clientUrl } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { JsonClient, refusal } from "../../../support/js/json_client.js";
-import { callRest, serviceOf } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient, refusal } from "../../../../tools/js/json_client.js";
+import { callRest, serviceOf } from "../../../../tools/js/service.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const QUICK_RETRIES = { reconnectRetryOptions: { retryDelayInMs: 100 } };
 
@@ -23,10 +22,7 @@ function publish(gateway, group, text) {
   return serviceOf(gateway).group(group).sendToAll(text, options);
 }
 
-for (const [version, Sdk] of [
-  ["1.0", WebPubSubClient],
-  ["1.1", NewerClient],
-]) {
+for (const [version, Sdk] of Object.entries(VERSIONS)) {
   test(`client ${version} opens a new session with the rights of a new URL`, async (t) => {
     const gateway = await Gateway.start(t);
     let roles = ["webpubsub.joinLeaveGroup"];

@@ -2,11 +2,11 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client, clientUrl } from "../../../support/js/client.js";
-import { Deployment, DEPLOYMENTS } from "../../../support/js/deployment.js";
-import { RawClient } from "../../../support/js/raw_client.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { VERSIONS } from "../../../support/js/versions.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
+import { Deployment, DEPLOYMENTS } from "../../../../tools/js/deployment.js";
+import { RawClient } from "../../../../tools/js/raw_client.js";
+import { serviceOf } from "../../../../tools/js/service.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
 
 const toml = `
 [[hubs."chat".history]]

@@ -7,11 +7,11 @@ import { test } from "node:test";
 
 import { SignJWT } from "jose";
 
-import { clientUrl } from "../../../support/js/client.js";
-import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { fetchRest } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+import { clientUrl } from "../../../../tools/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient } from "../../../../tools/js/json_client.js";
+import { fetchRest } from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 /** Of about four bytes each, like a language model's tokens. */
 const WORDS = Array.from({ length: 20_000 }, (_, index) => `${index % 1_000} `);

@@ -7,13 +7,13 @@ import { test } from "node:test";
 
 import WebSocket from "ws";
 
-import { Client, clientUrl } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { start } from "../../../support/js/processes.js";
-import { ProxyProcess } from "../../../support/js/proxy.js";
-import { fetchRest, serviceOf } from "../../../support/js/service.js";
-import { sleep, until } from "../../../support/js/waiting.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { JsonClient } from "../../../../tools/js/json_client.js";
+import { start } from "../../../../tools/js/processes.js";
+import { ProxyProcess } from "../../../../tools/js/proxy.js";
+import { fetchRest, serviceOf } from "../../../../tools/js/service.js";
+import { sleep, until } from "../../../../tools/js/waiting.js";
 
 async function publish(gateway, prefix, count) {
   const group = serviceOf(gateway).group("g");

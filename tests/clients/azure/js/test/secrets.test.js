@@ -8,16 +8,16 @@ import {
   accept,
   refuse,
   reply,
-} from "../../../support/js/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
+} from "../../../../tools/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../../tools/js/client.js";
 import {
   ACCESS_KEY,
   Gateway,
   SECONDARY_ACCESS_KEY,
-} from "../../../support/js/gateway.js";
-import { JsonClient, refusal } from "../../../support/js/json_client.js";
-import { ProxyProcess } from "../../../support/js/proxy.js";
-import { until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/gateway.js";
+import { JsonClient, refusal } from "../../../../tools/js/json_client.js";
+import { ProxyProcess } from "../../../../tools/js/proxy.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const WebSocket = createRequire(
   import.meta.resolve("@azure/web-pubsub-client"),

@@ -7,16 +7,16 @@ import { once } from "node:events";
 import net from "node:net";
 import { describe, test } from "node:test";
 
-import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
-import { IS_FULL_SIZE } from "../../../support/js/deployment.js";
-import { Gateway } from "../../../support/js/gateway.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../../tools/js/client.js";
+import { IS_FULL_SIZE } from "../../../../tools/js/deployment.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
-} from "../../../support/js/json_client.js";
-import { Link } from "../../../support/js/link.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/json_client.js";
+import { Link } from "../../../../tools/js/link.js";
+import { serviceOf } from "../../../../tools/js/service.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 const MESSAGE_BYTES = IS_FULL_SIZE ? 1_048_000 : 240_000;
 const BYTES_PER_SECOND = IS_FULL_SIZE ? 20_000 : 40_000;

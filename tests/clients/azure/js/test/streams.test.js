@@ -5,17 +5,17 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client, clientUrl } from "../../../support/js/client.js";
+import { Client, clientUrl } from "../../../../tools/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../../../support/js/deployment.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { CUTS, DOWN, UP } from "../../../support/js/proxy.js";
-import { callRest, serviceOf } from "../../../support/js/service.js";
-import { VERSIONS } from "../../../support/js/versions.js";
-import { inParallel, sleep, until } from "../../../support/js/waiting.js";
+} from "../../../../tools/js/deployment.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { CUTS, DOWN, UP } from "../../../../tools/js/proxy.js";
+import { callRest, serviceOf } from "../../../../tools/js/service.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
+import { inParallel, sleep, until } from "../../../../tools/js/waiting.js";
 
 const Sdk = VERSIONS["1.1.0"];
 /** The smallest frame of a stream has about 40 bytes, so the small size cuts in each of them. */

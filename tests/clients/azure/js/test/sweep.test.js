@@ -7,11 +7,11 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client, NO_RETRIES } from "../../../support/js/client.js";
-import { IS_FULL_SIZE } from "../../../support/js/deployment.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { CUTS, DOWN, ProxyProcess, UP } from "../../../support/js/proxy.js";
-import { inParallel, until } from "../../../support/js/waiting.js";
+import { Client, NO_RETRIES } from "../../../../tools/js/client.js";
+import { IS_FULL_SIZE } from "../../../../tools/js/deployment.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { CUTS, DOWN, ProxyProcess, UP } from "../../../../tools/js/proxy.js";
+import { inParallel, until } from "../../../../tools/js/waiting.js";
 
 /** The number of concurrent sessions. It is high because the SDK waits a second after a cut handshake. */
 const WIDTH = 64;

@@ -4,9 +4,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { RemoteClient } from "../../../support/js/remote_client.js";
+import { Client } from "../../../../tools/js/client.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { RemoteClient } from "../../../../tools/js/remote_client.js";
 
 const TEXTS = Array.from(
   { length: 50 },

@@ -5,8 +5,8 @@ import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { pages } from "../../../support/js/pages.js";
-import { repositoryFile } from "../../../support/js/processes.js";
+import { pages } from "../../../../tools/js/pages.js";
+import { repositoryFile } from "../../../../tools/js/processes.js";
 
 const GENERATED = /^(node_modules|dist|target|test|tests|\..*)$/;
 const SOURCE = /\.([jt]sx?|mjs|py|rs|md|html)$/;

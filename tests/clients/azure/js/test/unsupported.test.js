@@ -11,11 +11,11 @@ import mqtt from "mqtt";
 import { io } from "socket.io-client";
 import WebSocket from "ws";
 
-import { Application, accept } from "../../../support/js/application.js";
-import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
-import { fetchRest, serviceOf } from "../../../support/js/service.js";
-import { VERSIONS } from "../../../support/js/versions.js";
-import { within } from "../../../support/js/waiting.js";
+import { Application, accept } from "../../../../tools/js/application.js";
+import { ACCESS_KEY, Gateway } from "../../../../tools/js/gateway.js";
+import { fetchRest, serviceOf } from "../../../../tools/js/service.js";
+import { VERSIONS } from "../../../../tools/js/versions.js";
+import { within } from "../../../../tools/js/waiting.js";
 
 async function urlFor(gateway, clientProtocol, hub = "chat") {
   return (

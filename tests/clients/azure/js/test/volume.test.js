@@ -5,11 +5,11 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { ALL_GROUPS, Client } from "../../../support/js/client.js";
-import { IS_FULL_SIZE } from "../../../support/js/deployment.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { ProxyProcess } from "../../../support/js/proxy.js";
-import { until } from "../../../support/js/waiting.js";
+import { ALL_GROUPS, Client } from "../../../../tools/js/client.js";
+import { IS_FULL_SIZE } from "../../../../tools/js/deployment.js";
+import { Gateway } from "../../../../tools/js/gateway.js";
+import { ProxyProcess } from "../../../../tools/js/proxy.js";
+import { until } from "../../../../tools/js/waiting.js";
 
 /** More than twice the longest lead of a publisher. */
 const MESSAGES = IS_FULL_SIZE ? 30_000 : 12_000;

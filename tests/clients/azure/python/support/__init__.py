@@ -4,4 +4,4 @@ import sys
 from pathlib import Path
 
 # Not in pytest.ini, because the tests' child processes import this package too.
-sys.path.append(str(Path(__file__).resolve().parents[3] / "support/python"))
+sys.path.append(str(Path(__file__).resolve().parents[4] / "tools/python"))

@@ -1,6 +1,7 @@
 """The synchronous and the asynchronous official client behind one asynchronous surface, with their events recorded.
 
-The clients themselves are unmodified. Tests are asynchronous; calls of the synchronous client run in threads.
+The clients themselves are unmodified, except that `conftest.py` applies `turns.py`. Tests are asynchronous; calls of
+the synchronous client run in threads.
 """
 
 import asyncio
@@ -29,6 +30,9 @@ ALL_GROUPS = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]
 
 # Disables the SDK's retries, which would drop the caller's ack id.
 NO_RETRIES = {"message_retry_total": 0}
+
+# Keeps a client from opening a new session. The SDK ignores `auto_reconnect=False`, like any unknown option.
+NO_RECONNECTS = {"reconnect_retry_total": 0}
 
 # Names of errors that the SDK makes up itself when no ack came.
 NOT_FROM_AN_ACK = ("", "NoAckMessageReceivedFromServer")

@@ -1,4 +1,4 @@
-"""A worker of a durable subscription, over HTTP, for `tests/sdk/js/test/fleet.test.js`.
+"""A worker of a durable subscription, over HTTP, for `tests/clients/azure/js/test/fleet.test.js`.
 
 Arguments: the subscription, and a directory that all workers share. Each run of a task gives another output. A task's
 `fault` makes the worker fail at each attempt (`fail`), reject it (`reject`), or, the first time only, kill itself

@@ -16,7 +16,7 @@ _port_reservations: list[socket.socket] = []
 
 
 def free_port() -> int:
-    """Reserves a loopback port below the kernel's range until this process ends, as tests/support/js/ports.js does."""
+    """Reserves a loopback port below the kernel's range until this process ends, as tests/tools/js/ports.js does."""
     while True:
         address = ("127.0.0.1", random.SystemRandom().randrange(10_100, 20_000))
         reservation = socket.socket(type=socket.SOCK_DGRAM)

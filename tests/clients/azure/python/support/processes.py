@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hang_timeout import hang_timeout_seconds
 
-REPOSITORY = Path(__file__).resolve().parents[4]
+REPOSITORY = Path(__file__).resolve().parents[5]
 
 # Timeout for any wait. It only guards against hangs, so it is generous.
 PATIENCE_SECONDS = hang_timeout_seconds(180.0)

@@ -46,7 +46,7 @@ class ProxyProcess:
         assert answer["ok"], f"{do} {fields}: {answer['error']}"
         return answer
 
-    def open(self, gateway: Gateway) -> "Proxy":
+    def open(self, gateway: Gateway) -> Proxy:
         """Opens a proxy in front of a gateway."""
         answer = self.ask("open", upstream=gateway.address)
         return Proxy(self, answer["proxy"], answer["address"])

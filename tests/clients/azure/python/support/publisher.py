@@ -1,4 +1,4 @@
-"""An official client with its default settings that publishes numbers, for `tests/sdk/js/test/retry_guard.test.js`.
+"""An official client with its default settings that publishes numbers, for `tests/clients/azure/js/test/retry_guard.test.js`.
 
 The synchronous client is patched, unless `ONCEWIRE_UNPATCHED_PYTHON` is set: see `remove_races`.
 
@@ -17,6 +17,7 @@ from azure.messaging.webpubsubclient import WebPubSubClient as SyncClient
 from azure.messaging.webpubsubclient import _client
 from azure.messaging.webpubsubclient.aio import WebPubSubClient as AsyncClient
 from azure.messaging.webpubsubclient.models import _models
+from turns import take_turns_only_at_waits
 
 
 class Signal(threading.Event):
@@ -39,9 +40,8 @@ def remove_races():
       and the sender locks them the other way round.
     - It stops reconnecting if it learns of a failed attempt before that attempt's thread has ended.
     """
-    # Threads then take turns only when one of them waits.
-    sys.setswitchinterval(5)
-    replacement = types.SimpleNamespace(**vars(threading))
+    take_turns_only_at_waits()
+    replacement = types.SimpleNamespace(**vars(_client.threading))
     replacement.Condition = Signal
     _client.threading = replacement
     _models.threading = replacement

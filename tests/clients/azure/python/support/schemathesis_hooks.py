@@ -58,6 +58,9 @@ def before_call(context, case, kwargs):
         # Only waiting messages can be purged by their group.
         if case.path.endswith(":purge") and "group" in case.query:
             case.query["state"] = "waiting"
+        # Only dead letters can be purged by their keys.
+        if case.path.endswith(":purge") and case.query["state"] != "dead":
+            case.body = {}
         # It may not be far ahead of the gateway's clock.
         if case.query.get("issuedBefore", "") > PAST:
             case.query["issuedBefore"] = PAST

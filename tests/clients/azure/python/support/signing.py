@@ -12,7 +12,7 @@ class Signed(AuthBase):
     def __call__(self, request):
         token = jwt.encode(
             {"aud": request.url.split("?")[0], "exp": int(time.time()) + 3600},
-            ACCESS_KEY,
+            jwt.Key.load(ACCESS_KEY, "HS256"),
         )
         request.headers["Authorization"] = f"Bearer {token}"
         return request

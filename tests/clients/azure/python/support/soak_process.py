@@ -1,6 +1,6 @@
 """An official client in `oncewire-soak --cluster`. Arguments: which client, URL, hub, group.
 
-`tests/soak/src/cluster/official.rs` says what it reads and writes.
+`tests/faults/soak/src/cluster/official.rs` says what it reads and writes.
 """
 
 import asyncio

@@ -13,7 +13,7 @@ def url_with(gateway, key=ACCESS_KEY, **claims):
     """A client URL whose token has claims of the test's choosing."""
     audience = f"{gateway.endpoint}/client/hubs/chat"
     payload = {"aud": audience, "exp": int(time.time()) + 3600, **claims}
-    return f"{audience.replace('http', 'ws')}?access_token={jwt.encode(payload, key, algorithm='HS256')}"
+    return f"{audience.replace('http', 'ws')}?access_token={jwt.encode(payload, jwt.Key.load(key, 'HS256'))}"
 
 
 async def test_a_token_names_the_host_that_was_dialled_or_the_public_url(

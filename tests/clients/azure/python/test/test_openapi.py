@@ -15,7 +15,7 @@ from support.clients import client_url
 from support.signing import Signed
 
 SUITE = Path(__file__).parents[1]
-SOURCE = SUITE.parents[2] / "src"
+SOURCE = SUITE.parents[3] / "src"
 
 # Any operation can get these. The tests of OpenID Connect, proxies and limits cause them.
 CAUSED_ELSEWHERE = {403, 429, 503}
@@ -169,6 +169,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
                     "from": "0123456789abcdef.1" if group == "c" else "new",
                 },
                 "replayDeadLetters": {},
+                "purgeMessages": {},
                 "appendToStream": {
                     "from": 2 if group == "c" else 1,
                     "parts": [{"data": group}],

@@ -1,4 +1,4 @@
-"""The OpenAPI description keeps the rules that generators need. tests/sdk/generated runs real ones."""
+"""The OpenAPI description keeps the rules that generators need. tests/clients/generated runs real ones."""
 
 import re
 from collections import Counter
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import yaml
 
-DESCRIPTION = Path(__file__).parents[4] / "src/rest/openapi.yaml"
+DESCRIPTION = Path(__file__).parents[5] / "src/rest/openapi.yaml"
 DOCUMENT = yaml.safe_load(DESCRIPTION.read_text())
 COMPONENTS = DOCUMENT["components"]
 

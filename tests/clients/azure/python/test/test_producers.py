@@ -1,4 +1,4 @@
-"""Message ids and producer fencing with the official SDKs. `tests/sdk/js/test/retry_guard.test.js` covers the retry guard."""
+"""Message ids and producer fencing with the official SDKs. `tests/clients/azure/js/test/retry_guard.test.js` covers the retry guard."""
 
 import pytest
 import requests

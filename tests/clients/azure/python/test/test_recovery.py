@@ -66,7 +66,7 @@ async def test_recovery_works_with_an_access_token_that_has_expired(
     audience = f"{proxy.endpoint}/client/hubs/chat"
     # Valid for some more seconds, thanks to the skew of 5 minutes.
     claims = {"aud": audience, "exp": int(time.time()) - 290, "webpubsub.group": ["g"]}
-    url = f"{audience.replace('http', 'ws')}?access_token={jwt.encode(claims, ACCESS_KEY, algorithm='HS256')}"
+    url = f"{audience.replace('http', 'ws')}?access_token={jwt.encode(claims, jwt.Key.load(ACCESS_KEY, 'HS256'))}"
     client = await connect(proxy, url=url)
     with pytest.raises(OpenClientError):
         while True:

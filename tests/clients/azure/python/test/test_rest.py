@@ -9,7 +9,7 @@ from azure.core.exceptions import (
     ResourceNotFoundError,
 )
 from azure.core.rest import HttpRequest
-from support.clients import until
+from support.clients import NO_RECONNECTS, until
 from support.service import SERVICES, Service
 
 # Names that SDK and gateway have to encode and decode alike.
@@ -203,7 +203,7 @@ async def test_permissions_are_granted_revoked_and_checked(gateway, service, con
 
 async def test_close_operations_disconnect_clients(gateway, service, connect):
     one, user, group, last = [
-        await connect(gateway, token=token, auto_reconnect=False)
+        await connect(gateway, token=token, **NO_RECONNECTS)
         for token in [{"user_id": "a"}, {"user_id": "b"}, {"groups": ["g"]}, {}]
     ]
     for client, close in [

@@ -7,7 +7,7 @@ import jwt
 import pytest
 import requests
 from azure.messaging.webpubsubclient.models import OpenClientError
-from support.clients import client_url, until
+from support.clients import NO_RECONNECTS, client_url, until
 from support.service import Service
 from support.signing import Signed
 
@@ -63,7 +63,7 @@ async def test_the_server_sdks_token_counts_as_signed_at_the_start_of_its_second
     second = datetime.fromtimestamp(iat, UTC)
 
     await revoke(gateway, issuedBefore=second.isoformat())
-    await create(gateway, url=access["url"], auto_reconnect=False).open()
+    await create(gateway, url=access["url"], **NO_RECONNECTS).open()
     await revoke(gateway, issuedBefore=second.replace(microsecond=1000).isoformat())
     with pytest.raises(OpenClientError):
         await create(gateway, url=access["url"]).open()

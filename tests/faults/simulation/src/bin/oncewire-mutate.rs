@@ -8,7 +8,7 @@
 //! - `Caught by the audit within N worlds.`: the same as the first, but only an audit that does not balance
 //!   counts.
 //! - `The worlds lose sessions.`: in addition to one of those, selects the seeds with publishers.
-//! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
+//! - `Caught by the test NAME.`: a test of the core, alone or in addition.
 //!
 //! To add one, change the code, save `git diff` there, write that text above it, and revert the change. If a
 //! patch no longer applies, make the same bug in the new code.
@@ -100,7 +100,7 @@ struct Mutation {
     loses_sessions: bool,
     /// True if the delivery audit alone must catch it.
     is_audit_only: bool,
-    /// A test of the protocol crate that catches it.
+    /// A test of the core that catches it.
     test: Option<String>,
 }
 
@@ -264,7 +264,7 @@ impl SourceCopy {
             let mut test = self.cargo("test", "dev");
             test.args([
                 "-p",
-                "oncewire-protocol",
+                "oncewire-core",
                 "--lib",
                 "--",
                 "--include-ignored",
@@ -335,7 +335,7 @@ impl SourceCopy {
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
 }
 
 fn cargo() -> Command {

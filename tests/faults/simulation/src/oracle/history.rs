@@ -5,9 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use oncewire_protocol::log::{
-    HistoryRule, MessageRef, Offset, RewindPlan, RewindStart, Rules, Time,
-};
+use oncewire_core::log::{HistoryRule, MessageRef, Offset, RewindPlan, RewindStart, Rules, Time};
 use oncewire_protocol::wire::{GroupName, MessageDetail};
 
 use super::streams::Streams;
@@ -16,6 +14,9 @@ use crate::coverage::Path;
 
 /// The bytes that a message counts towards `history_bytes_max`, apart from its content.
 const MESSAGE_BYTES: u64 = 300;
+/// The limits of the cuts that a workload appends, in bytes. A world has so few groups that no cut of its gateways is deep
+/// enough to forget an empty buffer.
+pub const DEEP_CUTS: [u64; 3] = [0, MESSAGE_BYTES, 3 * MESSAGE_BYTES];
 
 /// The messages of all groups.
 #[derive(Default)]
@@ -30,6 +31,11 @@ pub struct History {
     configured_after: Offset,
     /// The value of `last_message` when each rule came into force, by its pattern.
     kept_after: BTreeMap<String, (Offset, Time)>,
+    /// The limit of a `HistoryCut` record, in bytes, until the next call of `prune`.
+    pub cut_to: Option<u64>,
+    /// The offset and the hub's time of the newest message whose empty buffer a cut may have forgotten. A gateway then
+    /// can't tell which groups had messages up to there.
+    pub forgotten: (Offset, Time),
     /// The coverage paths that have been taken, and have not been counted yet.
     pub paths: Vec<Path>,
 }
@@ -197,8 +203,32 @@ impl History {
             counts[index].1 += 1;
             counts[index].1 > rule.messages_max || is_too_old(entry, rule, time)
         });
-        while self.kept_entries().map(counted_bytes).sum::<u64>() > rules.history_bytes_max {
-            self.evict(rules.history_bytes_max);
+        let cut_to = self.cut_to.take();
+        let limit = rules.history_bytes_max.min(cut_to.unwrap_or(u64::MAX));
+        while self.kept_entries().map(counted_bytes).sum::<u64>() > limit {
+            self.evict(limit);
+        }
+        if let Some(bytes_max) = cut_to {
+            self.forget_empty_buffers(rules, bytes_max);
+        }
+    }
+
+    /// Keeps only the newest empty buffers that fit into `bytes_max`. Each counts as a message without content.
+    fn forget_empty_buffers(&mut self, rules: &Rules, bytes_max: u64) {
+        let mut last_messages = BTreeMap::new();
+        for entry in &self.entries {
+            if entry.state != EntryState::NeverKept && rule_for(rules, &entry.group).is_some() {
+                last_messages.insert(&entry.group, (entry.delivery.offset, entry.time));
+            }
+        }
+        for entry in self.kept_entries() {
+            last_messages.remove(&entry.group);
+        }
+        let mut newest_first = Vec::from_iter(last_messages.into_values());
+        newest_first.sort_by_key(|mark| Reverse(*mark));
+        if let Some(&mark) = newest_first.get((bytes_max / MESSAGE_BYTES) as usize) {
+            self.forgotten = self.forgotten.max(mark);
+            self.paths.push(Path::EmptyBufferForgotten);
         }
     }
 
@@ -439,7 +469,8 @@ impl<'a> Range<'a> {
             let mut all = self.history.entries.iter();
             return all.all(|entry| entry.state != EntryState::Evicted);
         }
-        let (offset, time) = self.history.kept_after[&self.rule.groups];
+        let kept_after = self.history.kept_after[&self.rule.groups];
+        let (offset, time) = kept_after.max(self.history.forgotten);
         let part = u32::MAX;
         let may_be_unknown = offset > Offset(0) && self.contains(MessageRef { offset, part }, time);
         !may_be_unknown && self.lost().next().is_none()

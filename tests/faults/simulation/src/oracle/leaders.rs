@@ -1,6 +1,6 @@
 //! Tracks who leads a shared log, and which records come too late for that.
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Body, BootId, ClusterRecord, HistoryRecord, Offset, Record, SubscriptionRecord,
 };
 

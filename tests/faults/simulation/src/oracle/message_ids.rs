@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Audience, Body, MessageIdRules, MessageRecord, Record, Selection, Sent, Time,
 };
 use oncewire_protocol::wire::{GroupName, Metadata, Payload};

@@ -12,23 +12,24 @@ pub mod streams;
 pub mod subscriptions;
 mod suspension;
 pub mod tokens;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     AckRecord, Audience, Body, BootId, ClusterRecord, CommandRecord, Configured, HistoryRecord,
     MessageRecord, MessageRef, NodeName, NotificationsSent, Offset, PresenceMessage, ProducerEpoch,
     Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed, Time,
     WebhookRecord,
 };
-use oncewire_protocol::session::Principal;
+use oncewire_core::session::Principal;
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, MessageDetail, Metadata, PayloadKind, StreamPart,
 };
 
 use crate::coverage::Path;
-use history::{Entry, EntryState, History};
+use history::{DEEP_CUTS, Entry, EntryState, History};
 use leaders::Leaders;
 use message_ids::MessageIds;
 use presence::Presence;
@@ -37,6 +38,7 @@ use streams::Streams;
 use subscriptions::{Applied, Subscriptions, matches};
 use suspension::Effect;
 use tokens::Tokens;
+use values::{Publisher, Values};
 
 /// The coverage path that a record took, or a description of the invariant that it violated.
 type Finding = Result<Option<Path>, &'static str>;
@@ -60,6 +62,7 @@ pub struct Oracle {
     pub streams: Streams,
     pub presence: Presence,
     pub tokens: Tokens,
+    pub values: Values,
     pub configured_at: Option<Offset>,
     /// The offset of the last record.
     pub last_offset: Offset,
@@ -117,6 +120,10 @@ pub struct Delivery {
     pub group: Option<GroupName>,
     /// The offset of the first renewal that took its group from the session.
     pub skipped_at: Option<Offset>,
+    /// True if it was published as a `latest` message.
+    pub is_latest: bool,
+    /// The offset of the `latest` message that has replaced it.
+    pub replaced_at: Option<Offset>,
 }
 
 /// The parts of a message that are compared with what clients receive.
@@ -141,12 +148,14 @@ impl Delivery {
             expires_at: None,
             group: None,
             skipped_at: None,
+            is_latest: false,
+            replaced_at: None,
         }
     }
 
-    /// Returns true if the session must receive it, because it neither expires nor is skipped.
+    /// Returns true if the session must receive it, because it neither expires nor is skipped or replaced.
     pub fn is_required(&self) -> bool {
-        self.expires_at.is_none() && self.skipped_at.is_none()
+        self.expires_at.is_none() && self.skipped_at.is_none() && self.replaced_at.is_none()
     }
 
     fn is_job(&self) -> bool {
@@ -603,6 +612,15 @@ impl Oracle {
                 self.deletions.insert(group.clone(), offset);
                 return Ok(Some(Path::HistoryDeleted));
             }
+            (Body::History(HistoryRecord::HistoryCut(bytes_max)), _) => {
+                self.history.cut_to = Some(*bytes_max);
+                let path = if self.gateways.is_empty() {
+                    Path::HistoryCut
+                } else {
+                    Path::HistoryCutInCluster
+                };
+                return Ok((!DEEP_CUTS.contains(bytes_max)).then_some(path));
+            }
             (Body::History(HistoryRecord::LogStart(_)), _) => {
                 return Ok(Some(Path::LogStartRaised));
             }
@@ -767,6 +785,9 @@ impl Oracle {
             let (messages, mut rewound) =
                 self.history
                     .rewind(plan, &rewound_groups, &self.rules, &self.streams, self.time);
+            if messages.iter().any(|message| message.is_latest) {
+                self.values.paths.push(Path::ValueRewound);
+            }
             rewound.after = is_asked.then_some(session.deliveries.len());
             session.deliveries.extend(
                 messages
@@ -875,6 +896,8 @@ impl Oracle {
         excluded: Option<&ConnectionId>,
         mut delivery: Delivery,
     ) {
+        let publisher = Publisher::of_value(&origin.record.body);
+        delivery.is_latest = publisher.is_some();
         if let Audience::Group(group) = &to.audience {
             delivery.group = Some(group.clone());
             let has_history = history::rule_for(&self.rules, group).is_some();
@@ -903,11 +926,18 @@ impl Oracle {
             }
         }
         self.note_selection(to, &Effect::Send);
-        for session in self
-            .selected(to)
-            .filter(|session| Some(&session.id) != excluded)
-        {
-            session.deliveries.push(delivery.clone());
+        let is_shared = !self.gateways.is_empty();
+        for session in self.sessions.values_mut() {
+            if session.is_selected_by(to) && Some(&session.id) != excluded {
+                session.deliveries.push(delivery.clone());
+                if let Some(publisher) = &publisher {
+                    self.values.on_delivered(session, publisher, is_shared);
+                }
+            } else if let (Some(publisher), Some(group)) = (&publisher, &delivery.group)
+                && session.groups.contains(group)
+            {
+                self.values.on_left_out(session, publisher, group);
+            }
         }
         self.published.push(delivery);
     }

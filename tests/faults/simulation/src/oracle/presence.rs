@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncewire_protocol::log::{Offset, PresenceMessage, PresenceRule, Rules};
+use oncewire_core::log::{Offset, PresenceMessage, PresenceRule, Rules};
 use oncewire_protocol::wire::{ConnectionId, GroupName, Metadata};
 
 use super::matches;

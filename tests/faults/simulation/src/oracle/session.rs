@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use oncewire_protocol::filter::Subject;
-use oncewire_protocol::log::{Audience, BootId, Invoked, Offset, Selection};
+use oncewire_core::filter::Subject;
+use oncewire_core::log::{Audience, BootId, Invoked, Offset, Selection};
 use oncewire_protocol::wire::{AckId, ConnectionId, GroupName, Subprotocol};
 
 use super::Delivery;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     self, Body, CommandRecord, DeliveryId, MessageRef, Offset, Record, Settlement, StreamChange,
     Streamed, SubscriptionRecord, Time,
 };

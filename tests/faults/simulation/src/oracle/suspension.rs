@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use oncewire_protocol::filter::Filter;
-use oncewire_protocol::log::Selection;
+use oncewire_core::filter::Filter;
+use oncewire_core::log::Selection;
 use oncewire_protocol::wire::GroupName;
 
 use super::Session;

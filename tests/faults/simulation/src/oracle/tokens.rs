@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Body, CommandRecord, HandlerState, IssueTime, MessageRecord, Offset, Opened, Record, Renewal,
     Selection, SessionRecord, SessionToken, UserHash,
 };

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::{Action, CommandError, CommandId, Input, PullRequest};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Action, CommandError, CommandId, Input, PullRequest};
+use oncewire_core::log::{
     Audience, DeliveryId, ProducerEpoch, Selection, Sent, Settlement, SubscriptionError,
     TransactionItem,
 };
@@ -362,6 +362,7 @@ impl Consumer {
                     ttl_seconds: 0,
                     payload,
                     metadata: Metadata::default(),
+                    is_latest: false,
                 };
                 TransactionItem {
                     message,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::log::Invoked;
+use oncewire_core::log::Invoked;
 use oncewire_protocol::wire::{Downstream, ErrorName, EventName, Metadata, Upstream};
 use xxhash_rust::xxh3::xxh3_64;
 

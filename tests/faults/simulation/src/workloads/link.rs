@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncewire_protocol::hub::{Action, NewToken};
-use oncewire_protocol::log::{Offset, ProducerEpoch, Rewind};
+use oncewire_core::hub::{Action, NewToken};
+use oncewire_core::log::{Offset, ProducerEpoch, Rewind};
 use oncewire_protocol::wire::{
     AckId, ConnectionId, Downstream, Encoding, ErrorName, GroupName, Message, Opcode,
     ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, UserId, encode_upstream,
@@ -367,7 +367,7 @@ impl Link {
     }
 
     /// Checks that a message is a redelivery under its first id, or else the session's next one. Only
-    /// messages that expire, or whose group is lost, may be skipped. Returns true if the message is new.
+    /// messages that expire, are replaced, or whose group is lost, may be skipped. Returns true if the message is new.
     pub fn check_message(
         &mut self,
         world: &World,

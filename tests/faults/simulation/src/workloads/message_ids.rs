@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
-use oncewire_protocol::log::{Audience, Selection, Sent, TransactionItem};
+use oncewire_core::hub::{Action, CommandError, CommandOutcome};
+use oncewire_core::log::{Audience, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ErrorName, Metadata, TransactionMessage, Upstream, UserId};
 
 use super::{Check, CommandResult, JOBS, Link, RESULTS, ROOMS, Workload, group, text};
@@ -59,6 +59,7 @@ pub fn as_sent(message: TransactionMessage) -> Sent {
         ttl_seconds: message.ttl_seconds,
         payload: message.payload,
         metadata: message.metadata,
+        is_latest: false,
     }
 }
 
@@ -93,6 +94,7 @@ impl RestartingPublisher {
                 ack_id,
                 no_echo: false,
                 ttl_seconds: 0,
+                is_latest: false,
             }
         } else {
             Upstream::Transaction {

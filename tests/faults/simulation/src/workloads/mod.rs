@@ -8,6 +8,7 @@
 //! restarting publisher, two producers --> groups "results", "room0"
 //! streamer, rewinders --> groups "room0", "room1" --> rewinders, pager
 //! back end, consumers -^
+//! dashboards ----------^
 //! honest clients -------> groups "g0", "g1" --------> rewinders, pager
 //!                         their companion groups ---> watchers
 //!
@@ -21,6 +22,7 @@
 
 mod back_end;
 mod consumer;
+mod dashboard;
 mod invoker;
 mod link;
 mod message_ids;
@@ -38,8 +40,8 @@ mod worker_tokens;
 mod writer;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::{CommandError, CommandOutcome};
-use oncewire_protocol::log::Time;
+use oncewire_core::hub::{CommandError, CommandOutcome};
+use oncewire_core::log::Time;
 use oncewire_protocol::wire::{
     AckId, CloseCode, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Opcode,
     Payload, PayloadKind, SequenceId, ServerMessage, SubscriptionName, Upstream, decode_downstream,
@@ -52,6 +54,7 @@ use crate::pipe::RawFrame;
 use crate::world::{Event, World};
 use consumer::{Consumer, OUTPUTS, Transport};
 use link::Link;
+pub use link::position_of;
 pub use operator::UNREAD;
 use operator::{BULK, MIXED, Operator, TASKS};
 use task_publisher::TaskPublisher;
@@ -197,6 +200,8 @@ impl World {
             (Box::new(watcher::Watcher::default()), vec![]),
             (Box::new(pager::Pager::default()), vec![]),
             (Box::new(back_end::BackEnd::default()), vec![]),
+            (Box::new(dashboard::Dashboard), ROOMS.map(group).to_vec()),
+            (Box::new(dashboard::Dashboard), vec![group(ROOMS[0])]),
         ];
         for (workload, groups) in all {
             if self.random.permille(self.profile.workload_chance) {
@@ -345,6 +350,9 @@ impl WorkloadClient {
                 message,
                 sequence_id: Some(id),
             }) => {
+                if let (Some(conn), Some(session)) = (link.conn, link.session_id()) {
+                    world.check_not_replaced(conn, session, id);
+                }
                 if link.check_message(world, id, &message)? {
                     workload.on_new_message(&message);
                     if let Some(event) = writer::streamed_event(link, world, &message) {
@@ -438,12 +446,10 @@ impl WorkloadClient {
     }
 }
 
-#[expect(clippy::unwrap_used, reason = "the names in this module are valid")]
 pub fn group(name: &str) -> GroupName {
     GroupName::new(name).unwrap()
 }
 
-#[expect(clippy::unwrap_used, reason = "the names in this module are valid")]
 fn subscription(name: &str) -> SubscriptionName {
     SubscriptionName::new(name).unwrap()
 }
@@ -466,5 +472,6 @@ fn job(payload: Payload, metadata: Metadata, ack_id: AckId) -> Upstream {
         ack_id,
         no_echo: false,
         ttl_seconds: 0,
+        is_latest: false,
     }
 }

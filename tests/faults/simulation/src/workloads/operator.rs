@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Action, CommandError, CommandOutcome};
+use oncewire_core::log::{
     Body, DeliveryRate, HistoryRecord, MessageKey, MessageRef, MessageState, Offset, Producer,
     PurgeTarget, SubscriptionSettings, SubscriptionStart,
 };
@@ -178,6 +178,15 @@ impl Workload for Operator {
             42..48 => {
                 let group = group(world.random.pick(&["task0", "task1"]));
                 Some(Action::purge(name, PurgeTarget::Group(group)))
+            }
+            // Every other message of any state. Only the dead ones may go.
+            48..52 => {
+                let listed = world.hubs[at.hub].oracle.subscriptions.list(&name, state);
+                let places = listed.iter().step_by(2).map(|listed| listed.message.origin);
+                Some(Action::purge(
+                    name,
+                    PurgeTarget::DeadLetters(places.collect()),
+                ))
             }
             _ => None,
         };

@@ -1,8 +1,8 @@
 //! The application reading a group's messages over REST, while the log is trimmed and gateways fail. Each
 //! page comes from a random gateway. The pages together must be a run of the group's messages without a gap.
 
-use oncewire_protocol::hub::{HistoryPage, PageError, PageReader, PageStart};
-use oncewire_protocol::log::{Offset, Position, Time};
+use oncewire_core::hub::{HistoryPage, PageError, PageReader, PageStart};
+use oncewire_core::log::{Offset, Position, Time};
 use oncewire_protocol::wire::{GroupName, MessageDetail, StreamPart};
 
 use super::{Check, Link, RESULTS, ROOMS, Workload, group};

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Action, CommandError, CommandOutcome};
+use oncewire_core::log::{
     Audience, Body, Producer, ProducerEpoch, Selection, Sent, TransactionItem,
 };
 use oncewire_protocol::wire::{AckId, ErrorName, Metadata, TransactionMessage, Upstream};
@@ -93,6 +93,7 @@ impl Workload for ProducerInstance {
                         ttl_seconds: 0,
                         payload,
                         metadata: Metadata::default(),
+                        is_latest: false,
                     };
                     TransactionItem {
                         message,

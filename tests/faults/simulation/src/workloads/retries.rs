@@ -77,6 +77,7 @@ impl Message {
                 ack_id,
                 no_echo,
                 ttl_seconds,
+                is_latest: false,
             },
         }
     }

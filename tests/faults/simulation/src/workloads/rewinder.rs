@@ -1,13 +1,14 @@
 //! A client that joins groups with every kind of rewind, leaves them, and continues in new sessions. It also
-//! publishes to them, and as the application adds sessions to them and deletes their history.
+//! publishes to them, and as the application adds sessions to them and deletes their history. It also cuts
+//! the history, as a gateway would that has almost no memory.
 //!
 //! The link compares the rewound messages with the oracle. This module checks the responses.
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::filter::Filter;
-use oncewire_protocol::hub::{Action, CommandOutcome};
-use oncewire_protocol::log::{
+use oncewire_core::filter::Filter;
+use oncewire_core::hub::{Action, CommandOutcome};
+use oncewire_core::log::{
     Audience, Body, HistoryRecord, LogEpoch, MessageRef, Offset, Position, Rewind, RewindStart,
     Selection,
 };
@@ -21,7 +22,7 @@ use super::{Check, CommandResult, Link, RESULTS, ROOMS, Workload, group, text};
 use crate::coverage::Path;
 use crate::heal::Stage;
 use crate::log::EPOCH;
-use crate::oracle::history::{EntryState, Rewound, rule_for};
+use crate::oracle::history::{DEEP_CUTS, EntryState, Rewound, rule_for};
 use crate::rules::LONG_SECONDS;
 use crate::world::World;
 
@@ -123,6 +124,7 @@ impl Rewinder {
                 let emptied = oracle.emptied_at().map(MessageRef::last_of);
                 if let Some(after) = start.flatten().and_then(RewindStart::position)
                     && Some(after) >= emptied
+                    && after >= MessageRef::last_of(oracle.history.forgotten.0)
                     && (oracle.configured_at..=Some(oracle.last_offset))
                         .contains(&Some(after.offset))
                     && rule.is_some_and(|rule| rule.seconds == LONG_SECONDS)
@@ -289,6 +291,10 @@ impl Workload for Rewinder {
                         rewind,
                     },
                 );
+            }
+            92 if world.random.permille(300) => {
+                let cut = HistoryRecord::HistoryCut(world.random.pick(&DEEP_CUTS));
+                link.send_command(world, Action::Append(Body::History(cut)));
             }
             92..94 => {
                 _ = link.send_command(

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use oncewire_protocol::hub::{Action, BacklogLimit, CommandError};
-use oncewire_protocol::log::{Audience, Selection, Sent, TransactionItem};
+use oncewire_core::hub::{Action, BacklogLimit, CommandError};
+use oncewire_core::log::{Audience, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ConnectionId, ErrorName, Metadata, TransactionMessage, Upstream};
 
 use super::message_ids::draw_id_metadata;
@@ -59,6 +59,7 @@ impl TaskPublisher {
             ttl_seconds: 0,
             payload,
             metadata: Metadata::default(),
+            is_latest: false,
         };
         self.commands.extend(
             link.send_command(world, Action::send(sent))
@@ -103,6 +104,7 @@ impl Workload for TaskPublisher {
                         ttl_seconds,
                         payload: payload.clone(),
                         metadata: metadata.clone(),
+                        is_latest: false,
                     };
                     link.send_command(world, Action::send(sent.clone()));
                     link.send_command(world, Action::send(sent));
@@ -114,6 +116,7 @@ impl Workload for TaskPublisher {
                     ack_id,
                     no_echo,
                     ttl_seconds,
+                    is_latest: false,
                 };
                 link.submit(world, publish);
             }
@@ -158,6 +161,7 @@ impl Workload for TaskPublisher {
                             ttl_seconds: 0,
                             payload,
                             metadata,
+                            is_latest: false,
                         },
                         no_echo: false,
                     }

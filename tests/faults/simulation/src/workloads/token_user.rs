@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use oncewire_protocol::filter::Filter;
-use oncewire_protocol::hub::{Action, NewToken};
-use oncewire_protocol::log::{Audience, IssueTime, Offset, Selection, Sent, SessionToken};
+use oncewire_core::filter::Filter;
+use oncewire_core::hub::{Action, NewToken};
+use oncewire_core::log::{Audience, IssueTime, Offset, Selection, Sent, SessionToken};
 use oncewire_protocol::wire::{
     AckId, Downstream, ErrorName, EventName, GroupName, Metadata, SequenceId, Upstream, UserId,
 };
@@ -150,6 +150,7 @@ fn publish(link: &mut Link, world: &mut World, group: GroupName) {
         ack_id: Some(link.next_ack_id()),
         no_echo: false,
         ttl_seconds: 0,
+        is_latest: false,
     };
     link.submit(world, request);
 }
@@ -194,6 +195,7 @@ fn message_to(selection: Selection, world: &mut World) -> Action {
         ttl_seconds: 0,
         payload: text(world.fresh_marker()),
         metadata: Metadata::default(),
+        is_latest: false,
     })
 }
 

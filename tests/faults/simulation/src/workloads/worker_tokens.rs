@@ -1,7 +1,7 @@
 //! The access tokens of a consumer whose application revokes them. Some lack the role for jobs.
 
-use oncewire_protocol::hub::{Action, NewToken};
-use oncewire_protocol::log::{IssueTime, SessionToken};
+use oncewire_core::hub::{Action, NewToken};
+use oncewire_core::log::{IssueTime, SessionToken};
 use oncewire_protocol::wire::UserId;
 
 use super::Link;

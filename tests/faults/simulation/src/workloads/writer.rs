@@ -4,8 +4,8 @@
 //! A stream's metadata has a marker for itself and for its job, from which readers write the checker's events.
 
 use oncewire_checker::{Event, StreamEnd, Streamed};
-use oncewire_protocol::hub::{Action, AppendError, AppendStep, CommandError, StreamAppend};
-use oncewire_protocol::log::{DeliveryId, Offset, SubscriptionError};
+use oncewire_core::hub::{Action, AppendError, AppendStep, CommandError, StreamAppend};
+use oncewire_core::log::{DeliveryId, Offset, SubscriptionError};
 use oncewire_protocol::wire::{
     ConnectionId, ErrorName, Message, Metadata, Payload, PayloadKind, StreamAction, StreamError,
     StreamId, StreamLease, StreamOptions, SubscriptionName, Upstream,

@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use oncewire_proxy::{Action, Direction, Proxy};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use tokio::time::sleep;
 

@@ -21,7 +21,7 @@ use crate::connection::{COMMON_GROUP, RunContext, SessionLost, Stage, is_execute
 pub const OFFICIAL_CLIENTS: [&str; 3] = ["javascript", "python-sync", "python-async"];
 /// The history signal that all clients have joined the common group.
 pub const ALL_JOINED: &str = "all joined";
-const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const INSTALL_HINT: &str = "`tests/run --only sdk-js` installs the official clients";
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -49,13 +49,13 @@ impl OfficialClient {
     pub async fn join(name: &'static str, url: &str, run: RunContext) -> Result<Self> {
         let mut command;
         if let Some(kind) = name.strip_prefix("python-") {
-            command = Command::new(format!("{TESTS}/sdk/python/.venv/bin/python"));
+            command = Command::new(format!("{TESTS}/clients/azure/python/.venv/bin/python"));
             command
                 .args(["-m", "support.soak_process", kind])
-                .env("PYTHONPATH", format!("{TESTS}/sdk/python"));
+                .env("PYTHONPATH", format!("{TESTS}/clients/azure/python"));
         } else {
             command = Command::new("node");
-            command.arg(format!("{TESTS}/support/js/soak_process.js"));
+            command.arg(format!("{TESTS}/tools/js/soak_process.js"));
         }
         command
             .args([url, HUB, COMMON_GROUP])

@@ -11,10 +11,6 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Prints a line with the time of day in UTC, as the gateways' logs have it.
-#[expect(
-    clippy::print_stdout,
-    reason = "a test captures only what the macro prints"
-)]
 pub fn log_progress(text: &str) {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -14,7 +14,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_harness::hang_timeout;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use oncewire_harness::hang_timeout;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use serde_json::json;
 use tokio::sync::watch;

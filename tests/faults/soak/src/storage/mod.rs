@@ -33,7 +33,7 @@ use oncewire_harness::recorder::quiesced;
 use oncewire_harness::token::Token;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 

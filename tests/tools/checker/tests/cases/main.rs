@@ -9,6 +9,7 @@
 mod acks;
 mod deliveries;
 mod handlers;
+mod latest;
 mod membership;
 mod recorders;
 mod script;
@@ -68,6 +69,7 @@ fn every_kind_of_violation_is_shown_alone_by_some_case() {
         acks::CASES,
         deliveries::CASES,
         handlers::CASES,
+        latest::CASES,
         membership::CASES,
         recorders::CASES,
         sequence::CASES,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! open C [hub=H] [plain] [frames] [unordered] [in=G]     drop C    resume C    close C [server|client]
-//! join C G [ID]    leave C G [ID]    pub C G M [ID] [noecho] [ttl=S] [lane=L] [at=MS]
+//! join C G [ID]    leave C G [ID]    pub C G M [ID] [noecho] [ttl=S] [latest=P] [lane=L] [at=MS]
 //! event C M [ID]    call C M CE-ID [state=S]    done C M [reply=M] [state=S]    fail C M    told C NAME CE-ID [state=S]
 //! ok C ID    dup C ID    err C ID NAME [definite]
 //! got C G M [#N]    frame C G M [#N]    (without #N: the next sequence id of that connection; #none: without one)
@@ -172,6 +172,7 @@ fn event(line: &str, ids: &mut SequenceIds) -> Event {
             ttl_seconds: words
                 .value_number("ttl")
                 .map(|ttl| u32::try_from(ttl).expect("a small number")),
+            latest: words.value("latest").map(str::to_string),
             lane: words.value("lane").map(str::to_string),
             at_ms: words.value_number("at"),
         }),

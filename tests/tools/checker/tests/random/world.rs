@@ -28,7 +28,7 @@ impl Random {
 /// The options for generating a history.
 #[derive(Clone, Copy)]
 pub struct FaultProfile {
-    /// Sessions join and leave groups, end, and are replaced.
+    /// Sessions join and leave groups, end, and are replaced. Some messages are `latest`.
     pub churn: bool,
     /// Each client has its own recorder. Otherwise they share one.
     pub recorders: bool,
@@ -71,6 +71,8 @@ struct Client {
     groups: BTreeSet<&'static str>,
     executed: BTreeMap<u64, Request>,
     outbox: Vec<(u64, &'static str, String, bool)>,
+    /// The id of the last `latest` message from each client to each group.
+    values: BTreeMap<(usize, &'static str), u64>,
     last_id: u64,
     acked: u64,
     late_acks: Vec<Frame>,
@@ -85,12 +87,25 @@ enum Request {
         message: String,
         no_echo: bool,
         ttl: bool,
+        latest: bool,
     },
 }
 
 enum Frame {
     Message(Option<u64>, &'static str, String),
     Ack(u64, Option<&'static str>),
+}
+
+impl Client {
+    /// Lets the message `last_id` replace the earlier `latest` one of its publisher and group.
+    fn replace_value(&mut self, key: (usize, &'static str)) {
+        let Some(earlier) = self.values.insert(key, self.last_id) else {
+            return;
+        };
+        self.outbox.retain(|(id, ..)| *id != earlier);
+        self.downstream
+            .retain(|frame| !matches!(frame, Frame::Message(Some(id), ..) if *id == earlier));
+    }
 }
 
 impl World {
@@ -141,6 +156,7 @@ impl World {
             groups: BTreeSet::new(),
             executed: BTreeMap::new(),
             outbox: Vec::new(),
+            values: BTreeMap::new(),
             last_id: 0,
             acked: 0,
             late_acks: Vec::new(),
@@ -206,6 +222,7 @@ impl World {
                     message,
                     no_echo: self.random.percent(20),
                     ttl: self.random.percent(10),
+                    latest: self.profile.churn && self.random.percent(30),
                 }
             }
         };
@@ -267,7 +284,9 @@ impl World {
                 message,
                 no_echo,
                 ttl,
+                latest,
             } => Event::Publish(Publish {
+                latest: latest.then(|| connection.clone()),
                 connection,
                 group: group.to_string(),
                 message: message.clone(),
@@ -328,6 +347,7 @@ impl World {
                 message,
                 no_echo,
                 ttl,
+                latest,
             } => {
                 let hub = self.clients[c].hub;
                 let jump = if self.random.percent(5) { 301 } else { 1 };
@@ -340,6 +360,9 @@ impl World {
                         continue;
                     }
                     client.last_id += jump;
+                    if *latest {
+                        client.replace_value((c, group));
+                    }
                     let id = client.reliable.then_some(client.last_id);
                     if client.reliable {
                         client

@@ -135,7 +135,6 @@ impl Shared {
         Err(LogFaults(faults))
     }
 
-    #[expect(clippy::expect_used, reason = "an unread log must fail the test")]
     fn read_from(&self, offset: u64) -> Vec<u8> {
         let metadata = self.file.metadata().expect("the log has a length");
         let mut bytes = vec![0; metadata.len().saturating_sub(offset) as usize];
@@ -144,10 +143,6 @@ impl Shared {
         bytes
     }
 
-    #[expect(
-        clippy::print_stderr,
-        reason = "a test captures only what the macro prints"
-    )]
     fn print_end(&self) {
         let bytes = self.read_from(0);
         let text = String::from_utf8_lossy(&bytes);
@@ -162,7 +157,6 @@ impl Shared {
 }
 
 impl Drop for Shared {
-    #[expect(clippy::panic, clippy::print_stderr, reason = "this fails the test")]
     fn drop(&mut self) {
         let verdict = self.check();
         // A test may still fail after it has stopped its gateway, so a temporary log is printed in any case.

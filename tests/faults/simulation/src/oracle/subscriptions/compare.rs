@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use oncewire_protocol::hub::{Hub, ListedMessage, SubscriptionDetails};
-use oncewire_protocol::log::{
+use oncewire_core::hub::{Hub, ListedMessage, SubscriptionDetails};
+use oncewire_core::log::{
     BootId, DeliveryId, Item, Lease, MessageState, Offset, OpenMessage, PageId, ReasonRef, Time,
 };
 use oncewire_protocol::wire::{Message, SubscriptionName};

@@ -1,7 +1,7 @@
 //! Checks that retries don't pass over a waiting message without end. The oracle does not track whose turn it is: it
 //! counts the records in a row that lease only retries, although the next waiting message could have a lease.
 
-use oncewire_protocol::log::{Assigned, Time};
+use oncewire_core::log::{Assigned, Time};
 
 use super::queue::{Queue, State};
 use super::{Check, ensure};

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Advanced, AgedMessage, Assigned, Checked, DeathCause, DeliveryId, HeldMessage, Import,
     MessageRef, MessageState, Offset, Paged, QueuedMessage, Record, SubscriptionSettings, Time,
     Worker,

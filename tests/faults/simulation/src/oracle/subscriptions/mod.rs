@@ -11,7 +11,7 @@ mod queue;
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Audience, Body, BootId, ClusterRecord, CommandRecord, DeathCause, DeliveryId, HistoryRecord,
     MessageKey, MessageRecord, MessageRef, MessageState, Offset, PurgeTarget, Purged,
     QueuedMessage, Record, Replayed, Revocation, Rules, Selection, Sent, Settlement,
@@ -569,6 +569,16 @@ impl Subscriptions {
             self.counted.push(count);
             self.paths
                 .extend((count > 0).then_some(Path::GroupHeldPurged));
+            return Ok(());
+        }
+        if let PurgeTarget::DeadLetters(places) = &purged.target {
+            let before = queue.messages.len();
+            queue.messages.retain(|place, stored| {
+                !(places.contains(place) && stored.is_in(MessageState::Dead))
+            });
+            let count = (before - queue.messages.len()) as u64;
+            queue.counts.skipped += count;
+            self.counted.push(count);
             return Ok(());
         }
         // The store loses nothing, so any extents that a gateway has missed had only been moved.

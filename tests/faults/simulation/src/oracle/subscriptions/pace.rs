@@ -1,7 +1,7 @@
 //! Checks the setting `deliveries_per_second`. The oracle has no token bucket: it counts the leases in every span of
 //! time, whichever leaders gave them.
 
-use oncewire_protocol::log::Time;
+use oncewire_core::log::Time;
 
 use super::queue::Queue;
 use super::{Check, ensure};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::log::{
+use oncewire_core::log::{
     Body, BootId, DeathCause, DeliveryId, MessageRecord, MessageRef, MessageState, Offset, PageId,
     QueuedMessage, SubscriptionCounts, SubscriptionSettings, Time, Worker,
 };

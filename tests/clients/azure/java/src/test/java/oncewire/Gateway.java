@@ -51,7 +51,7 @@ final class Gateway implements AutoCloseable {
         });
     }
 
-    /** Reserves a loopback port below the kernel's range, as tests/support/js/ports.js does. */
+    /** Reserves a loopback port below the kernel's range, as tests/tools/js/ports.js does. */
     private static DatagramSocket reservePort() throws Exception {
         while (true) {
             try {

@@ -13,7 +13,7 @@ final class Processes {
     private Processes() {}
 
     static ProcessBuilder of(String name, String... arguments) {
-        var folder = System.getenv().getOrDefault("ONCEWIRE_BIN_DIR", "../../../target/debug");
+        var folder = System.getenv().getOrDefault("ONCEWIRE_BIN_DIR", "../../../../target/debug");
         var builder = new ProcessBuilder(Path.of(folder, name).toString());
         builder.command().addAll(List.of(arguments));
         return builder;
