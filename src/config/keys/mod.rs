@@ -391,7 +391,7 @@ config_tables! {
         /// If one hub or user has clearly the most sessions, the gateway refuses new sessions only for that hub
         /// or user. Other hubs and users may still open sessions, until the total is twice `sessions_max`.
         ///
-        /// Cost: each session takes memory. For the figures, see `docs/operations/sizing.md`.
+        /// Cost: each session takes memory. For the figures, see `docs/benchmarks.md`.
         sessions_max: Option<usize> = None, range: 1..=100_000_000, example: 100_000;
 
         /// Maximum number of sessions per user in each hub, including sessions whose client is offline. By
