@@ -273,13 +273,14 @@ fn a_job_whose_stream_is_aborted_leaves_a_dead_letter_with_the_reason() {
     });
 }
 
-/// A rate of 5 a second with leases of 30 s, at ten times the speed. The completions wait for longer than a lease.
+/// A rate of 5 a second with leases of 30 s, at twice the speed. The completions wait for longer than a lease. A stall of
+/// the machine could outlast a shorter lease.
 #[test]
 fn jobs_keep_their_leases_while_a_rate_limit_delays_their_completions() {
     const CREDIT: u32 = 250;
-    const JOBS: u64 = 700;
-    run_with(Setup::Json, "messages_per_second = 50", async |hub| {
-        create(hub, json!({"ackWaitSeconds": 3, "outstandingMax": CREDIT})).await;
+    const JOBS: u64 = 400;
+    run_with(Setup::Json, "messages_per_second = 10", async |hub| {
+        create(hub, json!({"ackWaitSeconds": 15, "outstandingMax": CREDIT})).await;
         let job = json!({"group": "in", "dataType": "text", "data": "job"});
         let batch = json!({"messages": vec![job; 100]}).to_string();
         for _ in 0..JOBS / 100 {

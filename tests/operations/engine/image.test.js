@@ -192,7 +192,7 @@ test("the image", async (t) => {
               .sendToAll(text, { contentType: "text/plain" });
         }),
       );
-      const assertFull = async (when) => {
+      const countKept = async (when) => {
         let keptByAll = 0;
         for (const hub of hubs) {
           let kept = 0;
@@ -208,11 +208,20 @@ test("the image", async (t) => {
           assert.ok(kept > 0, `${hub} has history ${when}`);
           keptByAll += kept;
         }
-        // The pool of 32 MiB holds 33 messages. A cut can free one more than it must in each hub.
+        return keptByAll;
+      };
+      // The pool of 32 MiB holds 33 messages. A cut can free one more than it must in each hub.
+      const assertFull = async (when) => {
+        const keptByAll = await countKept(when);
         assert.ok(keptByAll >= 31 && keptByAll <= 33, `${keptByAll} ${when}`);
         const peak = await peakMemory(podman, "small");
         t.diagnostic(`peak resident memory ${when}: ${peak}`);
       };
+      // The last cut is written after the last message has been acknowledged.
+      await until(
+        "the last cut",
+        async () => (await countKept("so far")) <= 33,
+      );
       await assertFull("before the crash");
 
       await podman.run("restart", "--time", "0", "small");
