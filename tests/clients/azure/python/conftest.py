@@ -2,17 +2,11 @@
 
 import asyncio
 import contextlib
-import os
 
 import pytest
 from support.clients import CLIENTS, client_url
 from support.gateway import Gateway
 from support.proxy import ProxyProcess
-from support.turns import take_turns_only_at_waits
-
-# The synchronous client can hang if its threads take turns at a bad moment; `support/publisher.py` has the details.
-if "ONCEWIRE_UNPATCHED_PYTHON" not in os.environ:
-    take_turns_only_at_waits()
 
 
 @pytest.fixture

@@ -1,11 +1,12 @@
 """The synchronous and the asynchronous official client behind one asynchronous surface, with their events recorded.
 
-The clients themselves are unmodified, except that `conftest.py` applies `turns.py`. Tests are asynchronous; calls of
+The clients themselves are unmodified, except that this module applies `turns.py`. Tests are asynchronous; calls of
 the synchronous client run in threads.
 """
 
 import asyncio
 import json
+import os
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -25,6 +26,11 @@ from azure.messaging.webpubsubservice import WebPubSubServiceClient
 
 from .gateway import ACCESS_KEY
 from .processes import PATIENCE_SECONDS
+from .turns import take_turns_only_at_waits
+
+# The synchronous client can hang if its threads take turns at a bad moment; `publisher.py` has the details.
+if "ONCEWIRE_UNPATCHED_PYTHON" not in os.environ:
+    take_turns_only_at_waits()
 
 ALL_GROUPS = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]
 
