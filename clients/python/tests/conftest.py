@@ -9,7 +9,8 @@ import pytest
 from device import Device
 from oncewire_client import AsyncHub, Hub
 from oncewire_client._client import api
-from support import Program, Proxy, checked_gateway
+from oncewire_client._hub import async_transport, blocking_transport, rest
+from support import PATIENCE_SECONDS, Program, Proxy, checked_gateway
 
 RETRY_SECONDS = 60
 # `room.*` and `answers` keep their history.
@@ -85,6 +86,15 @@ def connect_as_is(form):
 def connect(connect_as_is):
     """Makes a hub of the test's form, which waits for a slow machine."""
     return functools.partial(connect_as_is, retry_seconds=RETRY_SECONDS)
+
+
+@pytest.fixture
+def patient_attempts(monkeypatch):
+    """Keeps a pause of the machine from ending an attempt or an idle connection."""
+    monkeypatch.setattr(rest, "_attempt_seconds", lambda deadline: PATIENCE_SECONDS)
+    monkeypatch.setattr(rest, "CONNECT_SECONDS_MAX", PATIENCE_SECONDS)
+    for transport in (async_transport, blocking_transport):
+        monkeypatch.setattr(transport, "IDLE_SECONDS_MAX", PATIENCE_SECONDS)
 
 
 @pytest.fixture

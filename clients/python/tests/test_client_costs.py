@@ -63,7 +63,8 @@ def test_a_frame_needs_no_call_to_wake_the_engine(device, admin, monkeypatch):
 
 def test_without_a_file_messages_share_a_sequence_ack(device, relay, monkeypatch):
     monkeypatch.setattr(session, "SEQUENCE_ACK_SECONDS", PATIENCE_SECONDS)
-    client = device.start(store=None)
+    # A slow answer must cause no ping, which would be among the last frames.
+    client = device.start(store=None, response_seconds=PATIENCE_SECONDS)
     reader = joined(client.group("plain"))
     for number in range(5):
         client.publish("plain", number)

@@ -107,7 +107,7 @@ def test_lost_responses_and_a_killed_gateway_neither_repeat_nor_reorder(
 
 
 def test_an_error_tells_whether_the_request_may_have_run(
-    connect, gateway, proxy, admin
+    connect, gateway, proxy, admin, patient_attempts
 ):
     proxy.loses = lambda _: True
     with pytest.raises(OutcomeUnknown, match=r"5 minutes.*message_id_window_seconds"):

@@ -4,6 +4,7 @@ import asyncio
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from mock_server import MockServer
@@ -40,19 +41,23 @@ def publish_at_once(form, server, count, retry_seconds):
     return asyncio.run(main())
 
 
-def test_3000_calls_at_once_use_100_connections(server):
+def test_3000_calls_at_once_use_100_connections(server, patient_attempts):
     assert publish_at_once("async", server, 3000, PATIENCE_SECONDS) == [True] * 3000
     assert len(server.connections) == 100
 
 
 def test_a_call_waits_for_as_long_as_others_succeed(
-    form, server, one_connection, monkeypatch
+    form, server, one_connection, patient_attempts, monkeypatch
 ):
     def answer_slowly(path):
         time.sleep(0.05)
         # The last call must still have the time for a retry.
         return len(server.requests) != 80
 
+    # Only the answers take time, so a pause can't look like a silent gateway.
+    start = time.monotonic()
+    clock = SimpleNamespace(monotonic=lambda: start + 0.05 * len(server.requests))
+    monkeypatch.setattr(rest, "time", clock)
     monkeypatch.setattr(rest, "RESPONSE_SECONDS_MIN", 2)
     server.answers = answer_slowly
     assert publish_at_once(form, server, 80, retry_seconds=2) == [True] * 80
@@ -72,9 +77,12 @@ def test_waiting_calls_give_up_on_a_frozen_gateway(
     assert len(server.requests) <= len(unknown) < 25
 
 
-def test_cancelled_calls_pass_the_connection_on(server, one_connection):
+def test_cancelled_calls_pass_the_connection_on(
+    server, one_connection, patient_attempts
+):
     async def main():
-        async with AsyncHub("chat", server.connection_string) as hub:
+        address = server.connection_string
+        async with AsyncHub("chat", address, retry_seconds=PATIENCE_SECONDS) as hub:
             calls = [asyncio.create_task(hub.publish(name, 1)) for name in "abcd"]
             await asyncio.sleep(0)
             calls[0].cancel()

@@ -79,7 +79,7 @@ def test_a_request_is_not_logged(hub, caplog):
 def test_only_an_async_hub_imports_aiohttp(gateway, run):
     script = """
 import sys, oncewire_client
-oncewire_client.Hub("chat").publish("room.1", 1)
+oncewire_client.Hub("chat", retry_seconds=60).publish("room.1", 1)
 assert "aiohttp" not in sys.modules
 """
     connect = gateway.connection_string
@@ -88,8 +88,11 @@ assert "aiohttp" not in sys.modules
 
 def test_an_async_hub_that_is_never_closed_prints_nothing(gateway, run):
     script = """
-import asyncio, gc
-from oncewire_client import AsyncHub
+import asyncio, functools, gc
+import oncewire_client
+
+# By default, an attempt ends after 5 s, and the retry prints a warning.
+AsyncHub = functools.partial(oncewire_client.AsyncHub, retry_seconds=60)
 
 async def main():
     await AsyncHub("chat").publish("room.1", "dropped")

@@ -10,6 +10,8 @@ from mock_server import MockServer
 from oncewire_client import OutcomeUnknown, Refused, Unavailable
 from oncewire_client._hub import route
 
+pytestmark = pytest.mark.usefixtures("patient_attempts")
+
 
 @pytest.fixture(scope="module")
 def certificate(tmp_path_factory):
@@ -147,7 +149,7 @@ def test_a_body_far_above_the_limit_is_refused(connect, gateway):
 def test_https_works_if_gevents_patches_come_after_the_first_call(tls, run):
     program = """
 from oncewire_client import Hub
-hub = Hub("chat")
+hub = Hub("chat", retry_seconds=300)
 hub.publish("a", "before")
 
 import gevent.monkey

@@ -142,7 +142,9 @@ def test_the_messages_before_an_iterators_exception_are_published(hub, admin):
     assert data_in(admin, "room.1") == [0, 1, 2]
 
 
-def test_an_unanswered_batch_is_unknown_and_nothing_follows(connect, proxy, admin):
+def test_an_unanswered_batch_is_unknown_and_nothing_follows(
+    connect, proxy, admin, patient_attempts
+):
     proxy.loses = lambda _: len(proxy.requests) > 1
     error = failure_of(connect(proxy.connection_string, retry_seconds=0), numbers(300))
     assert isinstance(error.__cause__, OutcomeUnknown)

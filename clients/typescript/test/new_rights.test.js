@@ -15,7 +15,7 @@ const FORBIDDEN = { code: "Forbidden" };
 const SEND = "webpubsub.sendToGroup";
 
 const gateway = await Gateway.start({ after }, { toml: CONFIG });
-const hub = new Hub("chat", gateway.connectionString);
+const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 240 });
 
 const roleFor = (group) => `webpubsub.joinLeaveGroup.${group}`;
 let users = 0;
@@ -24,6 +24,8 @@ let users = 0;
 function userOf(t, endpoint) {
   const user = `user-${++users}`;
   const client = clientOf(t, undefined, {
+    // Each window of refused joins can cost two tokens, and a stopped clock allows 20.
+    maxOutstanding: 512,
     getUrl() {
       client.fetches++;
       return client.answer ? client.answer() : client.sign();

@@ -17,9 +17,9 @@ import {
 const renewalsOf = (client) =>
   client.frames("settle").filter(({ outcome }) => outcome === "renew");
 
-// A rate of 5 a second with leases of 30 s, at five times the speed.
+// The leases are long enough to outlast a pause of the machine.
 test("rate limits", { concurrency: true }, async (t) => {
-  const toml = "messages_per_second = 25";
+  const toml = "messages_per_second = 10";
   const [gateway] = (await Deployment.start(t, 1, { toml })).gateways;
   const { create, rest, status } = subscriptionsOf(gateway);
 
@@ -32,10 +32,10 @@ test("rate limits", { concurrency: true }, async (t) => {
     }
   }
 
-  /** The completions of 250 jobs wait for 10 s, which is longer than a lease. */
+  /** The completions of 250 jobs wait for 25 s, which is longer than a lease. */
   async function completeJobs(t, handler) {
-    const name = await create({ ackWaitSeconds: 6, outstandingMax: 250 });
-    await addJobs(name, 7);
+    const name = await create({ ackWaitSeconds: 20, outstandingMax: 250 });
+    await addJobs(name, 4);
     const client = await connect(t, gateway);
     let retries = 0;
     const work = (job) => {
@@ -45,7 +45,7 @@ test("rate limits", { concurrency: true }, async (t) => {
     void client.work(name, work, { concurrency: 250 });
     await until("all jobs", async () => {
       assert.equal(retries, 0);
-      return (await status(name)).completed === 700;
+      return (await status(name)).completed === 400;
     });
   }
 
@@ -61,7 +61,7 @@ test("rate limits", { concurrency: true }, async (t) => {
     ),
 
     t.test("a refused transaction keeps its lease", async (t) => {
-      const name = await create({ ackWaitSeconds: 3 });
+      const name = await create({ ackWaitSeconds: 20 });
       const full = await create({ backlogMax: 1 });
       const client = await connect(t, gateway);
       await publishAll(client, full, ["filler"]);

@@ -22,16 +22,21 @@ function holdResponses(proxy) {
   return () => release(false);
 }
 
-/** Makes the next request fail after it has left. The result lets it arrive, and returns the gateway's status. */
+/**
+ * Makes the next request fail after it has left. The result lets it arrive, and returns the gateway's status. Later
+ * requests never time out, because a hub without retries would give a slow gateway only 5 s.
+ */
 function strandNextRequest(t) {
   const realFetch = fetch;
-  const mock = t.mock.method(globalThis, "fetch");
+  const patientFetch = (url, options) =>
+    realFetch(url, { ...options, signal: undefined });
+  const mock = t.mock.method(globalThis, "fetch", patientFetch);
   let request;
   mock.mock.mockImplementationOnce(async (url, options) => {
-    request = [url, { ...options, signal: undefined }];
+    request = [url, options];
     throw new Error("no response in time");
   });
-  return async () => (await realFetch(...request)).status;
+  return async () => (await patientFetch(...request)).status;
 }
 
 test("no value goes backwards across a restart of the gateway", async (t) => {

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Hub, PublishManyError } from "oncewire-client/server";
+import { PublishManyError } from "oncewire-client/server";
 
 import { dataIn, setUp } from "./support/hub.js";
 import { collect, connect, numbers, until } from "./support/scene.js";
@@ -209,8 +209,9 @@ test("a published batch is not halved if a gateway with a lower limit refuses it
 });
 
 test("a wrong key costs one request", async (t) => {
-  const { proxy } = await setUp(t);
-  const hub = new Hub("chat", `${proxy.connectionString};AccessKey=wrong`);
+  const { proxy, behindProxy } = await setUp(t);
+  const connectionString = `${proxy.connectionString};AccessKey=wrong`;
+  const hub = behindProxy({ connectionString });
   const failure = await failureOf(hub.publishMany(messagesOf(150)));
   assert.deepEqual(failure, [0, 0, "Unauthorized"]);
   assert.equal(proxy.requests.length, 1);

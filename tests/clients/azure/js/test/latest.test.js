@@ -251,7 +251,9 @@ for (const end of ["kill", "stop"]) {
 }
 
 test("an SSE reader that has stalled skips values without a gap", async (t) => {
-  const gateway = await Gateway.start(t, { toml: "metrics = true" });
+  // The gateway closes a connection that reads nothing for this long.
+  const toml = "metrics = true\nrequest_timeout_seconds = 300";
+  const gateway = await Gateway.start(t, { toml });
   const { search } = new URL(await clientUrl(gateway.endpoint, MEMBER));
   const url = `${gateway.endpoint}/client/hubs/chat/groups/stats/events${search}`;
   const response = await fetch(url);
