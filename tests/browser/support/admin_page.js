@@ -35,6 +35,14 @@ export function follow(page, name) {
   return page.getByRole("link", { name, exact: true }).click();
 }
 
+/** Waits for this many dialogs. A poll can show an action's effect before the action's response has closed its dialog. */
+export function expectDialogs(page, count) {
+  return until(
+    `${count} dialogs`,
+    async () => (await page.locator("dialog").count()) === count,
+  );
+}
+
 /** Waits until the table's rows match these patterns, in which `|` separates the cells. */
 export async function expectRows(page, table, expected) {
   const cellTexts = (rows) =>

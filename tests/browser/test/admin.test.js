@@ -25,6 +25,7 @@ import { fetchRest } from "../../tools/js/service.js";
 import { until } from "../../tools/js/waiting.js";
 import {
   click,
+  expectDialogs,
   expectRows,
   follow,
   openAdmin,
@@ -90,6 +91,7 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
   assert.equal(await zoe.closed(), 1000);
   await ada.ping();
   await page.getByRole("dialog").getByText("ended", { exact: true }).waitFor();
+  await expectDialogs(page, 1);
   await page.keyboard.press("Escape");
   await choose(page, "Ended");
   await page.locator("tr", { hasText: /zoe.*Closed on request/ }).waitFor();

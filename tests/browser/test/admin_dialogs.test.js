@@ -8,6 +8,7 @@ import {
   Mailer,
   button,
   click,
+  expectDialogs,
   expectRows,
   openAdmin,
 } from "../support/admin_page.js";
@@ -36,18 +37,14 @@ async function centerOf(locator) {
 async function expectInSight(page, text) {
   const element = page.locator("dialog").last().getByText(text);
   await element.waitFor();
-  const isOnTop = await element.evaluate(
-    (element, [x, y]) => element.contains(document.elementFromPoint(x, y)),
-    await centerOf(element),
-  );
+  // A poll can move the text, so its place is measured and checked in one step.
+  const isOnTop = await element.evaluate((element) => {
+    const { x, y, width, height } = element.getBoundingClientRect();
+    return element.contains(
+      document.elementFromPoint(x + width / 2, y + height / 2),
+    );
+  });
   assert.ok(isOnTop, `${text} is out of sight`);
-}
-
-function expectDialogs(page, count) {
-  return until(
-    `${count} dialogs`,
-    async () => (await page.locator("dialog").count()) === count,
-  );
 }
 
 test("no double tap, double click or held Enter key answers the confirmation", async (t) => {

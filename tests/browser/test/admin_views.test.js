@@ -8,6 +8,7 @@ import { JsonClient, refusal } from "../../tools/js/json_client.js";
 import {
   Mailer,
   click,
+  expectDialogs,
   expectRows,
   follow,
   openAdmin,
@@ -55,6 +56,12 @@ function field(page, title) {
   return page.locator(`dt:text-is("${title}") + dd`);
 }
 
+/** Closes the outermost dialog, once an action has closed the others. */
+async function goBack(page) {
+  await expectDialogs(page, 1);
+  await click(page, "Back");
+}
+
 test("the page says why a user gets nothing", async (t) => {
   const gateway = await AdminGateway.start(t);
   const { endpoint } = gateway;
@@ -81,7 +88,7 @@ test("the page says why a user gets nothing", async (t) => {
       key: "another key, of at least 32 bytes",
     }),
   );
-  await click(page, "Back");
+  await goBack(page);
   await follow(page, "Refused");
   for (const [user, reason] of [
     ["rita", "has been revoked"],
@@ -182,7 +189,7 @@ test("in a cluster, one gateway's page shows the others, and acts on their sessi
   await follow(page, "mailer");
   await click(page, "job 1", "Replay this message");
   await page.getByText("1 dead, 0 completed, 1 replayed").waitFor();
-  await click(page, "Back");
+  await goBack(page);
 
   await follow(page, "news");
   await expectRows(page, "Connections", [
@@ -198,7 +205,7 @@ test("in a cluster, one gateway's page shows the others, and acts on their sessi
   await click(page, "Close connection…", "Yes, close it");
   assert.equal(await bob.closed(), 1000);
   await field(page, "State").getByText("ended").waitFor();
-  await click(page, "Back");
+  await goBack(page);
 
   await two.daemon.stop();
   await follow(page, "Overview");

@@ -41,6 +41,8 @@ test("a button of the chat keeps the focus while it is disabled", async (t) => {
   assert.ok(await page.isDisabled("#chat-ask"));
   assert.equal(await page.locator("#chat-ask:focus").count(), 1);
 
+  // This button is hidden until the gateway's status has arrived, and `press` does not wait for that.
+  await page.waitForSelector("#chat-kill");
   await page.press("#chat-kill", "Enter");
   await page.waitForSelector(".gap");
   assert.equal(await page.locator("#chat-kill:focus").count(), 1);

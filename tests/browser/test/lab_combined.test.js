@@ -16,7 +16,8 @@ async function beginOverflow(t, gatewayOptions) {
   });
   await browser.context.clock.install();
   const lab = await LabPage.open(browser, gateway.origin, "lab-combined");
-  await lab.setRate(0);
+  // A reload would also count the lab's own messages that are still on their way.
+  await lab.settle();
   let held = 0;
   let release;
   const released = new Promise((resolve) => (release = resolve));

@@ -7,6 +7,7 @@ import { test } from "node:test";
 
 import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
+import { deafenOnReload } from "../support/deaf_reload.js";
 import { DevGateway } from "../support/gateway.js";
 import { LabPage } from "../support/lab_page.js";
 import { Observer } from "../support/observer.js";
@@ -16,6 +17,7 @@ const GROUP = "lab-reload";
 async function scene(t) {
   const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway);
+  await browser.context.addInitScript(deafenOnReload);
   const observer = await Observer.join(gateway, GROUP);
   const lab = await LabPage.open(browser, gateway.origin, GROUP);
   return { gateway, browser, observer, lab };
@@ -39,6 +41,8 @@ test("a reload in the middle of a burst resumes the protobuf sessions", async (t
     "a few messages",
     async () => (await lab.counter("S2", "delivered")) > 3,
   );
+  // If the client gave up its deaf socket, later messages would be sent for the first time after the reload.
+  await lab.setRate(0);
   await lab.press("reload");
   await lab.page.waitForSelector(".reload:not([hidden])");
 

@@ -70,7 +70,7 @@ class Desk {
   #timer;
   #calls = [];
 
-  static async open(t, { toml = "", hasFakeClock = false } = {}) {
+  static async open(t, { toml = "", hasStoppedClock = false } = {}) {
     const desk = new Desk();
     const guests = [() => clearInterval(desk.#timer)];
     t.after(() => Promise.all(guests.map((leave) => leave())));
@@ -90,7 +90,11 @@ class Desk {
       { breaksConnections: true },
     );
     desk.page = await browser.page();
-    if (hasFakeClock) await desk.page.clock.install();
+    if (hasStoppedClock) {
+      // The clock runs between these calls, and can only be stopped at a time in its future.
+      await desk.page.clock.install({ time: Date.now() - 3_600_000 });
+      await desk.page.clock.pauseAt(Date.now());
+    }
     await desk.page.goto(`http://127.0.0.1:${server.address().port}/`);
     await within("the client's start", desk.page.evaluate(startClient));
     return desk;
@@ -287,10 +291,10 @@ test("no value goes backwards across a restart of the gateway", async (t) => {
 });
 
 test("five tickets, a second apart, each open with one new token and without waiting", async (t) => {
-  const desk = await Desk.open(t, { hasFakeClock: !IS_FULL_SIZE });
+  const desk = await Desk.open(t, { hasStoppedClock: !IS_FULL_SIZE });
   const { clock } = desk.page;
   // With a stopped clock, a client that waits for a timer never opens its ticket. The full size measures instead.
-  if (!IS_FULL_SIZE) await clock.pauseAt(Date.now() + 5_000);
+  if (!IS_FULL_SIZE) await clock.runFor(5_000);
   const times = [];
   for (let number = 1; number <= 5; number++) {
     const group = `ticket.${number}`;
