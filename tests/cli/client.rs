@@ -480,3 +480,19 @@ fn listen_takes_a_configuration_file_names_its_hub_and_stays_out_of_presence() {
     assert_exits(run_to_completion(&mut command(&send)), 0, "");
     assert_eq!(listener.line(), "21");
 }
+
+#[test]
+fn a_configuration_file_beside_a_connection_string_names_the_variable() {
+    let directory = tempfile::tempdir().unwrap();
+    let arguments = ["send", "room", "21", "--config", "oncewire.toml"];
+    let mut command = oncewire_in(directory.path(), &arguments);
+    command.env(
+        "ONCEWIRE_CONNECT",
+        format!("Endpoint=http://127.0.0.1:1;AccessKey={KEY};"),
+    );
+    assert_exits(
+        run_to_completion(&mut command),
+        2,
+        "ONCEWIRE_CONNECT: not allowed with --config",
+    );
+}

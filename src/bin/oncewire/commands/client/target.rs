@@ -30,7 +30,7 @@ pub struct ConnectionArgs {
 
     /// Configuration file of the gateway, instead of --connect. The command reads the access key and the gateway's URL
     /// from this file and from the gateway's environment variables
-    #[arg(long, value_name = "FILE", conflicts_with = "connect")]
+    #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
 
     /// Address of the local `oncewire dev`, which reads the same variable
@@ -67,6 +67,12 @@ impl Target {
     /// # Errors
     /// Fails if the flags do not identify a gateway, or contradict each other.
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
+        // Clap's own error for such a conflict would name only the flag, even if the variable is the cause.
+        if args.config.is_some() && args.connect.is_some() {
+            return Err(invalid_target_error(
+                "not allowed with --config, which also selects a gateway",
+            ));
+        }
         let gateway = match &args.config {
             Some(file) => {
                 let (endpoint, keys) = load_signing(Some(file), Overrides::from_env())?;
