@@ -8,6 +8,7 @@ import { test } from "node:test";
 import { ProxyProcess } from "../../tools/js/proxy.js";
 import { until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
+import { deafenOnReload } from "../support/deaf_reload.js";
 import { DevGateway } from "../support/gateway.js";
 import { LabPage, PUBLISHERS } from "../support/lab_page.js";
 
@@ -17,6 +18,7 @@ async function scene(t, gatewayOptions, browserOptions) {
     breaksConnections: true,
     ...browserOptions,
   });
+  await browser.context.addInitScript(deafenOnReload);
   const lab = await LabPage.open(browser, gateway.origin, "lab-counters");
   return { gateway, browser, lab };
 }
@@ -145,12 +147,26 @@ test("an overflow counts every lost session, and blames neither the store nor a 
   assert.match(story, RegExp(`· ${reconnects} sessions? lost and replaced`));
   assert.match(await lab.page.textContent(".story"), /buffer is full/);
 
+  // A slow page can't fill the outbox within the button's 3 s.
+  const stallUrl = "**/demo/faults/stall";
+  await lab.page.route(stallUrl, (route) => {
+    const body = route.request().postDataJSON();
+    return route.continue({ postData: { ...body, milliseconds: 60_000 } });
+  });
+  const frozenSession = await lab.connectionId("S2");
+  await Promise.all([lab.page.waitForResponse(stallUrl), lab.press("stall")]);
   await lab.setRate(100);
-  await lab.press("stall");
-  const frozen = lab.page.locator('.incidents [data-state="bad"]', {
+  await until(
+    "the overflow",
+    async () => (await lab.connectionId("S2")) !== frozenSession,
+  );
+  await lab.setRate(0);
+  const frozen = lab.page.locator('.incidents li:not([data-state="running"])', {
     hasText: "frozen",
   });
-  assert.doesNotMatch(await frozen.textContent(), /waited at the gateway/);
+  const outcome = await frozen.textContent();
+  assert.equal(await frozen.getAttribute("data-state"), "bad", outcome);
+  assert.doesNotMatch(outcome, /waited at the gateway/);
 });
 
 test("a fault that is pressed twice runs once, and ends although nothing is published", async (t) => {
