@@ -155,6 +155,7 @@ test("an overflow counts every lost session, and blames neither the store nor a 
   });
   const frozenSession = await lab.connectionId("S2");
   await Promise.all([lab.page.waitForResponse(stallUrl), lab.press("stall")]);
+  // Any earlier, this rate would end the session of a slow page before the fault arrives.
   await lab.setRate(100);
   await until(
     "the overflow",
