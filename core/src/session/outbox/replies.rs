@@ -111,20 +111,16 @@ impl Replies {
         }
     }
 
-    /// Like `place_last`, but right before the last reply if that is a `Hold`.
-    pub fn place_before_hold(&self, after_deliveries: u64) -> ReplyPlace {
-        if let Some(last) = self.queue.back()
+    /// Inserts a reply at `place`, but never behind a `Hold`. The socket's reader can queue a pong at any moment of a
+    /// join, and the join's ack must still precede the held messages.
+    pub fn insert(&mut self, mut place: ReplyPlace, content: ReplyContent) {
+        if place.index == self.queue.len()
+            && let Some(last) = self.queue.back()
             && let ReplyContent::Hold = last.content
         {
-            return ReplyPlace {
-                index: self.queue.len() - 1,
-                after_deliveries: last.after_deliveries,
-            };
+            place.index -= 1;
+            place.after_deliveries = last.after_deliveries;
         }
-        self.place_last(after_deliveries)
-    }
-
-    pub fn insert(&mut self, place: ReplyPlace, content: ReplyContent) {
         let reply = Reply {
             after_deliveries: place.after_deliveries,
             content,

@@ -312,7 +312,7 @@ impl Outbox {
     /// reply is dropped if no socket is attached, or if the socket is closing or belongs to a raw client.
     /// See `refuse_token` for an exception. Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
-        let place = self.socket.replies.place_before_hold(self.delivery_count);
+        let place = self.socket.replies.place_last(self.delivery_count);
         self.insert_reply(place, ReplyContent::Message(message))
     }
 

@@ -182,6 +182,22 @@ fn a_pong_overtakes_queued_messages_but_not_the_connected_message() {
     );
 }
 
+/// A client would drop the rewound message, because it takes everything before the ack for a live message.
+#[test]
+fn a_pong_during_a_join_does_not_put_its_ack_behind_the_rewind() {
+    let mut outbox = reliable_outbox();
+    let attach_id = outbox.attach();
+    outbox.hold_messages();
+    deliver(&mut outbox, ["rewound"]);
+    let _ = outbox.pong(attach_id);
+    let _ = outbox.reply(ack(1));
+    let _ = outbox.end_hold();
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        ["pong", "ack 1", "1 rewound"]
+    );
+}
+
 #[test]
 fn a_pong_between_two_writes_keeps_the_other_items_in_order() {
     let mut outbox = reliable_outbox();
