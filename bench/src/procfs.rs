@@ -82,17 +82,18 @@ pub fn resident_bytes_max(pid: u32) -> Result<u64> {
     )
 }
 
-/// Returns the number of bytes that a process has written to storage, in whole pages.
+/// Returns the number of bytes that the whole machine has written to its disks. A process's own counter is of no use,
+/// because a kernel with large folios can count a write of a few bytes as hundreds of KiB.
 ///
 /// # Errors
-/// Fails if the kernel has no I/O accounting.
-pub fn written_bytes(pid: u32) -> Result<u64> {
-    let file = format!("/proc/{pid}/io");
-    let account = fs::read_to_string(&file).with_context(|| format!("cannot read {file}"))?;
-    let bytes = account
+/// `/proc` is not readable.
+pub fn written_bytes() -> Result<u64> {
+    let counters = fs::read_to_string("/proc/vmstat").context("cannot read /proc/vmstat")?;
+    let kib = counters
         .lines()
-        .find_map(|line| line.strip_prefix("write_bytes: "));
-    Ok(bytes.context("no write_bytes")?.parse()?)
+        .find_map(|line| line.strip_prefix("pgpgout "));
+    let kib: u64 = kib.context("no pgpgout")?.parse()?;
+    Ok(kib * 1024)
 }
 
 /// The time of all cores since the machine has started, in clock ticks.

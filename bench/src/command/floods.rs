@@ -49,7 +49,7 @@ const TITLES: &str = "\
 ///
 /// A row has the bystanders' longest wait, in bold above 500 ms in the same hub and 250 ms in the other. Waits and
 /// writes count from the flood's start, and the rest includes its preparation. "Peak" is the gateway's resident
-/// memory. "Written" is the pages that it has written to the disk, or the bytes that it has sent to NATS. That
+/// memory. "Written" is what the machine has written to its disks, or what the gateway has sent to NATS. That
 /// includes checkpoints, and the bystanders' share, which the flood "none" shows.
 ///
 /// The table goes to standard error, and JSON with the details to standard output.
@@ -251,7 +251,7 @@ impl Site {
     /// Returns the bytes that the gateway has written to its store so far.
     fn written_bytes(&self) -> Result<u64> {
         let Some(nats) = &self.nats else {
-            return procfs::written_bytes(self.gateway.pid());
+            return procfs::written_bytes();
         };
         let response = nats.monitor_page(0, "varz")?;
         let (_, body) = response.split_once("\r\n\r\n").context("no body")?;

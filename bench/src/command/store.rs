@@ -154,7 +154,7 @@ impl StartReading {
     fn now() -> Result<Self> {
         let cpu = CpuTime::of_process(std::process::id())?;
         Ok(Self {
-            written_bytes: procfs::written_bytes(std::process::id())?,
+            written_bytes: procfs::written_bytes()?,
             cpu,
             at: Instant::now(),
         })
@@ -163,7 +163,7 @@ impl StartReading {
     fn measure(self, acknowledged: u64, payload_bytes: u32) -> Result<Measurement> {
         let seconds = self.at.elapsed().as_secs_f64();
         let cpu = CpuTime::of_process(std::process::id())?.since(&self.cpu);
-        let written_bytes = procfs::written_bytes(std::process::id())? - self.written_bytes;
+        let written_bytes = procfs::written_bytes()? - self.written_bytes;
         ensure!(acknowledged > 0, "nothing was acknowledged");
         let records = acknowledged as f64;
         Ok(Measurement {
