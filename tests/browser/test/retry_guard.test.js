@@ -1,8 +1,8 @@
-/** The lab's comparison of the retry guard: the official client, with its default settings, loses an ack in two hubs. */
+/** The lab's comparison of the retry guard: the official client, which retries by itself, loses an ack in two hubs. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { until } from "../../tools/js/waiting.js";
+import { sleep, until } from "../../tools/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 import { LabPage } from "../support/lab_page.js";
@@ -26,3 +26,17 @@ for (const args of [[], ["--retry-guard"]]) {
     await lab.assertSpotless();
   });
 }
+
+test("the comparison outlasts a resume that takes longer than the SDK's three retries", async (t) => {
+  const gateway = await DevGateway.start(t);
+  const browser = await Browser.launch(gateway, { breaksConnections: true });
+  const page = await browser.page();
+  await browser.routeSockets(page, async (socket) => {
+    if (socket.url().includes("awps_connection_id")) await sleep(5_000);
+    socket.connectToServer();
+  });
+  await page.goto(gateway.origin);
+  const lab = new LabPage(page);
+  await lab.ready();
+  await lab.assertGuardComparison();
+});

@@ -1,6 +1,6 @@
 /**
- * Loses an ack of the official client with its default settings, in a hub
- * without the retry guard and in a hub with it.
+ * Loses an ack of the official client, which retries by itself, in a hub without
+ * the retry guard and in a hub with it.
  */
 import { WebPubSubClient } from "@azure/web-pubsub-client";
 
@@ -14,6 +14,11 @@ const ORDERS = ["Order 1", "Order 2", "Order 3"] as const;
  * gateway without a disk.
  */
 const RUN_MS_MAX = 45_000;
+/**
+ * The SDK retries once a second. Its default of three retries can end before a
+ * busy cluster has resumed the session.
+ */
+const messageRetryOptions = { maxRetries: RUN_MS_MAX / 1_000 };
 
 export class GuardComparison {
   readonly element: HTMLElement;
@@ -93,7 +98,7 @@ class Side {
         (await negotiate("SDK", { retryGuard: this.hasGuard })).url,
     };
     const clients = [
-      new WebPubSubClient(credential),
+      new WebPubSubClient(credential, { messageRetryOptions }),
       new WebPubSubClient(credential),
     ] as const;
     const timeout = new Promise<never>((_, reject) =>
