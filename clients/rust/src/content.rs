@@ -4,7 +4,7 @@ use bytes::Bytes;
 use oncewire_protocol::wire::{
     GroupName, MESSAGE_ID_KEY, Metadata, Payload, PayloadKind, TransactionMessage,
 };
-use serde_json::value::RawValue;
+use serde::de::IgnoredAny;
 
 use crate::error::Error;
 
@@ -109,7 +109,8 @@ impl Content {
         let data = &self.payload.bytes;
         let is_valid = match self.payload.kind {
             PayloadKind::Text => str::from_utf8(data).is_ok(),
-            PayloadKind::Json => serde_json::from_slice::<&RawValue>(data).is_ok(),
+            PayloadKind::Json => str::from_utf8(data)
+                .is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok()),
             PayloadKind::Binary | PayloadKind::Any => true,
         };
         if !is_valid {

@@ -1,6 +1,6 @@
 //! Checks that a payload is JSON that clients can parse.
 
-use serde_json::value::RawValue;
+use serde::de::IgnoredAny;
 
 use crate::wire::limits::JSON_DEPTH_MAX;
 
@@ -16,7 +16,7 @@ fn is_document(text: &[u8]) -> bool {
         return false;
     };
     // The enclosing message object adds one level.
-    serde_json::from_str::<&RawValue>(text).is_ok()
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
         && !exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX - 1)
 }
 

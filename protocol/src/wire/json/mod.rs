@@ -7,6 +7,7 @@ mod decode;
 mod document;
 mod encode;
 mod object;
+mod scanner;
 #[cfg(test)]
 mod tests;
 

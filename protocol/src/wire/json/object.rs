@@ -7,10 +7,10 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::value::RawValue;
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 
 use super::document::exceeds_depth;
+use super::scanner::Scanner;
 use crate::wire::limits::JSON_DEPTH_MAX;
 use crate::wire::{DecodeError, Metadata, MetadataBuilder, MetadataError};
 
@@ -138,17 +138,21 @@ impl<'a> Object<'a> {
         Ok(())
     }
 
-    /// Like `parse`, but without a limit on the depth. That is safe, because `serde_json` skips nested values without
-    /// recursion.
+    /// Like `parse`, but without a limit on the depth.
     #[inline]
     pub(super) fn scan(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
         let text = std::str::from_utf8(message).map_err(|_| DecodeError::Malformed)?;
-        let mut deserializer = serde_json::Deserializer::from_str(text);
-        if deserializer.deserialize_map(ObjectVisitor(self)).is_err() || deserializer.end().is_err()
-        {
-            return Err(DecodeError::Malformed);
-        }
-        Ok(())
+        Scanner::whole(text, |scanner| self.read(scanner)).ok_or(DecodeError::Malformed)
+    }
+
+    /// Stores the known properties of the scanner's next value. Returns `None` if that is not a valid object.
+    fn read(&mut self, scanner: &mut Scanner<'a>) -> Option<()> {
+        scanner.object(|key, value| {
+            if let Some(property) = Property::from_name(&unescape(key)?) {
+                self.0[property as usize] = Some(value);
+            }
+            Some(())
+        })
     }
 
     fn is_transaction(&self) -> bool {
@@ -206,9 +210,9 @@ impl<'a> Object<'a> {
         let Some(text) = self.non_null_text(property) else {
             return Ok(None);
         };
-        serde_json::from_str(text)
-            .map(Some)
-            .map_err(|_| property.invalid())
+        let mut object = Object::default();
+        Scanner::whole(text, |scanner| object.read(scanner)).ok_or(property.invalid())?;
+        Ok(Some(object))
     }
 
     /// Calls `visit` for each element of an array of objects, one at a time, so that a long array needs no
@@ -216,15 +220,22 @@ impl<'a> Object<'a> {
     pub(super) fn for_each_object(
         &self,
         property: Property,
-        visit: impl FnMut(&Object<'a>) -> Result<(), DecodeError>,
+        mut visit: impl FnMut(&Object<'a>) -> Result<(), DecodeError>,
     ) -> Result<(), DecodeError> {
         let Some(text) = self.non_null_text(property) else {
             return Ok(());
         };
-        let mut deserializer = serde_json::Deserializer::from_str(text);
-        deserializer
-            .deserialize_seq(ElementVisitor(visit))
-            .map_err(|_| property.invalid())?
+        let mut result = Ok(());
+        let read_element = |scanner: &mut Scanner<'a>| {
+            let mut object = Object::default();
+            object.read(scanner)?;
+            if result.is_ok() {
+                result = visit(&object);
+            }
+            Some(())
+        };
+        Scanner::whole(text, |scanner| scanner.array(read_element)).ok_or(property.invalid())?;
+        result
     }
 
     pub(super) fn metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
@@ -309,82 +320,6 @@ impl<'de> Deserialize<'de> for LossyString {
 /// The length of an unpaired surrogate when encoded like a UTF-8 character, in bytes.
 const SURROGATE_BYTES: usize = 3;
 
-impl<'de> Deserialize<'de> for Object<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut object = Self::default();
-        deserializer.deserialize_map(ObjectVisitor(&mut object))?;
-        Ok(object)
-    }
-}
-
-/// Stores the known properties of a JSON object in an [`Object`].
-struct ObjectVisitor<'o, 'de>(&'o mut Object<'de>);
-
-impl<'de> Visitor<'de> for ObjectVisitor<'_, 'de> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let Self(Object(texts)) = self;
-        while let Some(Name(property)) = map.next_key()? {
-            match property {
-                Some(property) => {
-                    texts[property as usize] = Some(map.next_value::<&RawValue>()?.get())
-                }
-                None => drop(map.next_value::<IgnoredAny>()?),
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Passes each object of an array to a function, and yields that function's first error.
-struct ElementVisitor<F>(F);
-
-impl<'de, F: FnMut(&Object<'de>) -> Result<(), DecodeError>> Visitor<'de> for ElementVisitor<F> {
-    type Value = Result<(), DecodeError>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an array of objects")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<Self::Value, A::Error> {
-        let mut result = Ok(());
-        while let Some(object) = elements.next_element::<Object<'de>>()? {
-            if result.is_ok() {
-                result = (self.0)(&object);
-            }
-        }
-        Ok(result)
-    }
-}
-
-/// The property that a JSON key names, or `None` if the protocol does not define it.
-struct Name(Option<Property>);
-
-impl<'de> Deserialize<'de> for Name {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct NameVisitor;
-
-        impl Visitor<'_> for NameVisitor {
-            type Value = Name;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a property name")
-            }
-
-            fn visit_str<E: Error>(self, name: &str) -> Result<Name, E> {
-                Ok(Name(Property::from_name(name)))
-            }
-        }
-
-        deserializer.deserialize_str(NameVisitor)
-    }
-}
-
 /// Validates a JSON object of strings as metadata. Duplicate keys are an error here.
 struct MetadataVisitor(MetadataBuilder);
 
@@ -412,7 +347,74 @@ impl<'de> Visitor<'de> for MetadataVisitor {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use serde_json::value::RawValue;
+
     use super::*;
+
+    #[test]
+    fn scanning_agrees_with_serde_json_after_any_two_edits() {
+        let pieces = [
+            "",
+            "{",
+            "}",
+            "[",
+            "]",
+            ",",
+            ":",
+            "\"",
+            "\\",
+            " ",
+            "\r\n\t",
+            "\x0c",
+            "é",
+            "-1.5",
+            "null",
+            r#""\u0069d""#,
+            r#""\ud83d""#,
+            r#""id":[{}],"#,
+        ];
+        let original = [
+            "",
+            "{",
+            r#""id""#,
+            ":",
+            "7",
+            ",",
+            r#""data""#,
+            ":",
+            r#"{"a":"é"}"#,
+            "}",
+            "",
+        ];
+        let edits: Vec<_> = (0..original.len())
+            .flat_map(|place| pieces.map(|piece| (place, piece)))
+            .collect();
+        for first in &edits {
+            for second in &edits {
+                let mut parts = original;
+                parts[first.0] = first.1;
+                parts[second.0] = second.1;
+                assert_agrees_with_serde_json(&parts.concat());
+            }
+        }
+        for text in ["{}", " { } ", "{,}", r#"{"id":1,}"#, "{1:2}"] {
+            assert_agrees_with_serde_json(text);
+        }
+    }
+
+    fn assert_agrees_with_serde_json(text: &str) {
+        let expected = serde_json::from_str::<BTreeMap<String, &RawValue>>(text);
+        let mut object = Object::default();
+        let result = object.scan(text.as_bytes());
+        assert_eq!(result.is_ok(), expected.is_ok(), "{text:?}");
+        let Ok(expected) = expected else { return };
+        for property in [Property::Id, Property::Data] {
+            let value = expected.get(property.name()).map(|value| value.get());
+            assert_eq!(object.text(property), value, "{text:?}");
+        }
+    }
 
     #[test]
     fn every_property_is_found_by_its_own_name() {
