@@ -27,7 +27,7 @@ async function withClientAlone(t, command) {
   const gateway = await dev(reader);
   const client = reader.run(command);
   client.child.stdin.write("first\n");
-  await client.printed(/^(\d+ )?lobby first$/);
+  await client.printed(/^lobby first$/);
   // The message can arrive while its publish is still being retried. The client rejects the next line only after that.
   client.child.stdin.write(`${"x".repeat(2 ** 20)}\n`);
   await until("the rejection", () => said(client).length > 0);
@@ -41,15 +41,6 @@ const CLIENTS = {
   Python: () => PYTHON.block("sh", "python client.py", "token --hub"),
 };
 
-/** A client's output. Python's is sorted by the sequence id at the start of each line. */
-function printed(language, { lines }) {
-  if (language !== "Python") return lines;
-  const parts = lines.map((line) => /^(\d+) (.*)$/.exec(line));
-  return parts
-    .sort(([, a], [, b]) => Number(a) - Number(b))
-    .map(([, , text]) => text);
-}
-
 /** A client's own status messages, without the Python SDK's other output on standard error. */
 function said({ errors }) {
   return errors.filter((line) => /^(a new session|not sent)/.test(line));
@@ -61,11 +52,11 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     const gateway = await dev(reader);
     const client = reader.run(command());
     client.child.stdin.write("first\n");
-    await client.printed(/^(\d+ )?lobby first$/);
+    await client.printed(/^lobby first$/);
     client.child.stdin.write(LINES.map((line) => `${line}\n`).join(""));
-    await client.printed(/^(\d+ )?lobby line 3$/);
+    await client.printed(/^lobby line 3$/);
     await reader.runPrinted(gateway.kill).done();
-    await client.printed(/^(\d+ )?lobby line 39$/);
+    await client.printed(/^lobby line 39$/);
     for (const server of [
       JAVASCRIPT.block("sh", "node server.mjs"),
       PYTHON.block("sh", "python server.py", "Endpoint=http"),
@@ -91,7 +82,7 @@ for (const [language, command] of Object.entries(CLIENTS)) {
       "hello from the server",
       "hello from the server",
     ].map((text) => `lobby ${text}`);
-    assert.deepEqual(printed(language, client), expected);
+    assert.deepEqual(client.lines, expected);
     assert.deepEqual(said(client), [], "all of it was one session");
   });
 
@@ -101,7 +92,7 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     await dev(reader);
     await until("the new session", () => said(client).length > 1);
     client.child.stdin.write("second\n");
-    await client.printed(/^(\d+ )?lobby second$/);
+    await client.printed(/^lobby second$/);
     assert.deepEqual(said(client).slice(1), [
       "a new session: what was published while there was none is missing",
     ]);
@@ -113,14 +104,11 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     const client = reader.run(command());
     const longest = "x".repeat(2 ** 20 - 2 ** 12 - 2);
     client.child.stdin.write(`${longest}y\n${longest}\nafter\n`);
-    await client.printed(/^(\d+ )?lobby after$/);
+    await client.printed(/^lobby after$/);
     assert.deepEqual(said(client), [
       "not sent: 1044481 bytes of JSON, at most 1044480 can be",
     ]);
-    assert.deepEqual(printed(language, client), [
-      `lobby ${longest}`,
-      "lobby after",
-    ]);
+    assert.deepEqual(client.lines, [`lobby ${longest}`, "lobby after"]);
   });
 
   test(`the ${language} client exits at the end of its input, even while the gateway is down`, async (t) => {
@@ -138,7 +126,7 @@ test("the Python client outlasts an outage in which the SDK gives up", async (t)
   let command = CLIENTS.Python();
   if (!IS_FULL_SIZE) {
     // This skips the 30 s in which the SDK tries to resume.
-    const program = `from azure.messaging.webpubsubclient import _client
+    const program = `from azure.messaging.webpubsubclient.aio import _client
 _client._RECOVERY_TIMEOUT = 0
 import client`;
     command = command.replace("client.py", `-c '${program}'`);
@@ -148,13 +136,13 @@ import client`;
   // By default, the SDK gives up 6 s after its last attempt to resume.
   await sleep(IS_FULL_SIZE ? 60_000 : 8_000);
   await dev(reader);
-  await client.printed(/^\d+ lobby during$/);
+  await client.printed(/^lobby during$/);
 });
 
 if (IS_FULL_SIZE) {
   test("the Python client is replaced when the SDK stops trying without a word", async (t) => {
     const { reader, client } = await withClientAlone(t, CLIENTS.Python());
-    // A handshake without an answer has the same effect as the third race in the guide.
+    // The SDK stops trying after a handshake without an answer.
     const mute = http.createServer().listen(reader.port, "127.0.0.1");
     const [, socket] = await within("an attempt", once(mute, "upgrade"));
     t.after(() => socket.destroy());
@@ -162,7 +150,7 @@ if (IS_FULL_SIZE) {
     mute.close();
     client.child.stdin.write("during\n");
     await dev(reader);
-    await client.printed(/^\d+ lobby during$/);
+    await client.printed(/^lobby during$/);
   });
 }
 
