@@ -338,8 +338,9 @@ config_tables! {
 
         /// Maximum number of sockets in the gateway: WebSockets, Server-Sent Events, HTTP connections,
         /// unfinished handshakes and connections to event handlers together. On Linux, the default is one socket
-        /// for each 32 KiB of the container's or machine's memory, which makes 32,768 for 1 GiB. A reader of
-        /// Server-Sent Events takes the place of three sockets (96 KiB). On other systems, there is no default.
+        /// for each 32 KiB of the container's or machine's memory, which makes 32,768 for 1 GiB. With that
+        /// default, a reader of Server-Sent Events takes the place of three sockets (96 KiB). On other systems,
+        /// there is no default.
         ///
         /// The gateway's open files count towards `sockets_max` too. If the operating system's limit on open
         /// files is lower, that limit applies instead. Whichever limit applies, the gateway reserves about a
@@ -513,7 +514,7 @@ config_tables! {
         /// drops the messages of that publisher or group.
         ///
         /// The history of all hubs together shares one pool of memory, whose size is half of
-        /// `message_memory_bytes_max`. The pool is in addition to the memory for sessions. While the pool is
+        /// `message_memory_bytes_max`. The pool does not count towards that limit. While the pool is
         /// full, new messages make the largest hubs drop their oldest messages. You can't raise
         /// `history_bytes_max` beyond the pool's size.
         ///
