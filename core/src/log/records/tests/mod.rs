@@ -74,7 +74,7 @@ proptest! {
         let at = at.index(stored.len());
         stored[at] ^= flipped;
         let read = Record::decode(&stored);
-        if at == 0 {
+        if !(1..=RECORD_VERSION).contains(&stored[0]) {
             prop_assert_eq!(read, Err(RecordError::UnknownVersion(stored[0])));
         } else if let Ok(read) = read {
             prop_assert_eq!(Record::decode(&read.encode()), Ok(read));
