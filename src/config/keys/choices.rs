@@ -39,7 +39,8 @@ pub enum Durability {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Idempotency {
-    /// Requests that send a message, and others that a late retry could harm, such as `:settle` and `:purge`.
+    /// Requests that send a message, and others that a late retry could harm, such as the job queue operations
+    /// `:settle` and `:purge`.
     Sends,
     /// No requests. The gateway executes every retry, as Azure does.
     Off,

@@ -54,7 +54,8 @@ pub struct EventHandler {
     pub system_events: Vec<SystemEvent>,
 
     /// The events that this handler receives when sessions join or leave groups. This key and
-    /// `group_presence_groups` are hub rules, which means that each hub stores their values.
+    /// `group_presence_groups` are hub rules: each hub stores their values with its data, so that all gateways
+    /// agree on them.
     ///
     /// Cost: the gateway stores each event until the handler has received it.
     #[serde(default)]
@@ -89,8 +90,9 @@ pub struct EventHandler {
     ///
     /// Cost: while the gateway waits for the handler, the later requests of the same client wait too.
     ///
-    /// Danger: a connecting client may give up before the time limit of its `connect` event is over. The time
-    /// that the gateway waits for the `connect` handler does not count towards `request_timeout_seconds`.
+    /// Danger: a connecting client may give up before the time limit of its `connect` event is over.
+    /// `request_timeout_seconds` does not shorten the client's wait, because that limit excludes the time that
+    /// the gateway waits for the `connect` handler.
     #[serde(default = "default_timeout_seconds")]
     #[schemars(range(min = 1, max = 600))]
     pub timeout_seconds: u64,

@@ -13,11 +13,11 @@ table! {
         /// The `nats_prefix` of the set's gateways, which is also the set's name.
         nats_prefix: String = String::new(), example: "games";
 
-        /// The hubs that this set of gateways creates. Each entry is a hub's name, or a pattern such as
-        /// `game*`, which matches all names with that beginning. Case is ignored. If the entries of several
-        /// sets match a hub, an exact name wins over a pattern, and a longer pattern wins over a shorter one.
-        /// One set must have the entry `*`. A hub that already exists stays in its set, even if you change this
-        /// key.
+        /// The hubs that are assigned to this set of gateways when they are created. Each entry is a hub's
+        /// name, or a pattern such as `game*`, which matches all names with that beginning. Case is ignored. If
+        /// the entries of several sets match a hub, an exact name wins over a pattern, and a longer pattern
+        /// wins over a shorter one. One set must have the entry `*`, for all remaining hubs. A hub that already
+        /// exists stays in its set, even if you change this key.
         hubs: Vec<String> = Vec::new();
     }
 }

@@ -184,12 +184,13 @@ config_tables! {
         /// that is not in the list gets HTTP status 403, even if that is the gateway's own origin.
         ///
         /// Clients other than browsers send no origin, so this list does not affect them. The exception is a
-        /// request for Server-Sent Events without a token. The `Host` header of such a request must be an IP
-        /// address, `localhost`, or a host from this list or from `public_urls`.
+        /// request for Server-Sent Events without a token. To prevent DNS rebinding attacks, the gateway checks
+        /// that request's `Host` header. The header must contain an IP address, `localhost`, or a host from
+        /// this list or from `public_urls`.
         ///
-        /// If `allowed_origins` is empty, a web app from any origin may connect with an access token. Only web
-        /// pages from the gateway's own origin may then connect without a token, and web apps from other
-        /// origins can't read the gateway's HTTP responses.
+        /// If `allowed_origins` is empty, a web app from any origin may connect with an access token. To
+        /// connect without a token, a web page must come from the gateway's own origin. With an empty list, web
+        /// apps from other origins also can't read the gateway's HTTP responses.
         ///
         /// Danger: if you allow `*` and a hub has `anonymous = true`, any website that a user visits can
         /// connect to that hub from inside the user's network.
@@ -208,7 +209,7 @@ config_tables! {
         ///
         /// Danger: the data directory contains your messages, and the secret that signs reconnection tokens. If
         /// you restore the directory from a backup that `oncewire log backup` did not make, you must then run
-        /// `oncewire log repair --restored`.
+        /// `oncewire log repair --restored`. Otherwise clients can lose new messages.
         data_dir: PathBuf = "data".into();
 
         /// How safely the gateway stores a message before it acknowledges the message. With the disk store, the
@@ -277,9 +278,9 @@ config_tables! {
 
         /// Allows the gateway to start without `nats_monitor_urls`.
         ///
-        /// Danger: the gateway then can't detect two problems. NATS servers without `sync_interval: always`
-        /// lose acknowledged messages in a power failure. NATS servers that reach their storage limit,
-        /// `max_file_store`, stall until you raise that limit.
+        /// Danger: without the monitoring URLs, the gateway can't detect two problems. NATS servers without
+        /// `sync_interval: always` lose acknowledged messages in a power failure. NATS servers that reach their
+        /// storage limit, `max_file_store`, stall until you raise that limit.
         allow_unchecked_sync: bool = false;
 
         /// Maximum size of the NATS stream that holds a hub's log, in bytes. At the limit, the gateway refuses
@@ -293,8 +294,9 @@ config_tables! {
         /// have at least 32 bytes. By default, the gateway generates a random secret, and keeps it in the
         /// gateway's store.
         ///
-        /// The same secret signs the continuation tokens that the REST API uses for paging. If `local_auth` is
-        /// off, it also signs the access tokens that the REST operation `:generateToken` returns.
+        /// The reconnection secret also signs the continuation tokens that the REST API uses for paging. If
+        /// `local_auth` is off, the secret also signs the access tokens that the REST operation
+        /// `:generateToken` returns.
         ///
         /// Danger: all gateways of a cluster need the same secret. A gateway with a different secret can't
         /// resume any session.
@@ -326,9 +328,9 @@ config_tables! {
         /// address's oldest idle connection. If no connection is idle, the new connection gets status 503 with
         /// a `Retry-After` header.
         ///
-        /// Two other limits are twice the value of `http_connections_max`: the number of further connections
-        /// that are still in their handshake, and the number of events in flight to each event handler
-        /// (webhook).
+        /// The gateway derives two more limits from `http_connections_max`. Each of them is twice this key's
+        /// value. One limits the further connections that are still in their handshake. The other limits the
+        /// events that may be in flight to each event handler (webhook).
         ///
         /// Cost: each connection has a read buffer of up to 64 KiB. Each client that does not read its response
         /// also takes 128 KiB of kernel memory.
@@ -336,12 +338,13 @@ config_tables! {
 
         /// Maximum number of sockets in the gateway: WebSockets, Server-Sent Events, HTTP connections,
         /// unfinished handshakes and connections to event handlers together. On Linux, the default is one socket
-        /// for each 32 KiB of the container's or machine's memory, which makes 32,768 for 1 GiB. A reader of
-        /// Server-Sent Events takes 96 KiB of that. On other systems, there is no default.
+        /// for each 32 KiB of the container's or machine's memory, which makes 32,768 for 1 GiB. With that
+        /// default, a reader of Server-Sent Events takes the place of three sockets (96 KiB). On other systems,
+        /// there is no default.
         ///
-        /// The gateway's open files count towards this number too. If the operating system's limit on open
-        /// files is lower, that limit applies instead. The gateway keeps about a tenth of the lower limit for
-        /// resumes, HTTP requests and the health check.
+        /// The gateway's open files count towards `sockets_max` too. If the operating system's limit on open
+        /// files is lower, that limit applies instead. Whichever limit applies, the gateway reserves about a
+        /// tenth of it for clients that resume their sessions, for HTTP requests and for the health check.
         ///
         /// Danger: `message_memory_bytes_max` does not cover the memory of idle sockets. With too many of them,
         /// the operating system kills the gateway.
@@ -349,10 +352,11 @@ config_tables! {
 
         /// Maximum number of `connect` calls that the gateway normally makes at once to each event handler
         /// (webhook). Further clients wait in the gateway. While the handler is overloaded, the gateway makes
-        /// fewer calls. While some calls hang and others succeed, it makes more.
+        /// fewer calls. While some calls hang and others succeed, the gateway makes more calls, so that the
+        /// hanging calls don't block other clients.
         ///
-        /// Raise this number if your handler is slow, but can work on many calls at once. With the default, a
-        /// handler that needs 2 seconds for a call admits 64 clients a second.
+        /// Raise `connect_calls_max` if your handler is slow, but can work on many calls at once. With 128
+        /// calls at once, a handler that needs 2 seconds for a call admits 64 clients a second.
         ///
         /// Danger: after an outage, your handler gets this many calls at once from each gateway.
         connect_calls_max: usize = 128, range: 4..=4096;
@@ -388,8 +392,9 @@ config_tables! {
         /// limit. At the limit, the gateway refuses new sessions with status 503, but clients can still resume
         /// existing sessions.
         ///
-        /// If one hub or user has clearly the most sessions, the gateway refuses new sessions only for that hub
-        /// or user. Other hubs and users may still open sessions, until the total is twice `sessions_max`.
+        /// One hub or user can't lock the others out. If one of them has clearly the most sessions when the
+        /// limit is reached, the gateway refuses new sessions only for that hub or user. Other hubs and users
+        /// may still open sessions, until the total is twice `sessions_max`.
         ///
         /// Cost: each session takes memory. For the figures, see `docs/benchmarks.md`.
         sessions_max: Option<usize> = None, range: 1..=100_000_000, example: 100_000;
@@ -401,18 +406,19 @@ config_tables! {
         sessions_per_user_max: Option<usize> = None, range: 1..=1_000_000, example: 20;
 
         /// Maximum number of hubs, including stored hubs that have no sessions. With the NATS store, the
-        /// default is 256. That limit covers the whole cluster, and a hub counts towards it until you delete
-        /// the hub with `oncewire log remove`. With the other stores, this key has no default.
+        /// default is 256. With NATS, the limit covers the whole cluster, and a hub counts towards it until you
+        /// delete the hub with `oncewire log remove`. With the other stores, this key is unset by default.
         ///
         /// The gateway creates a hub when the hub's first session opens, or when a REST call stores something
         /// in the hub, such as a job queue (subscription). At the limit, such requests get status 503, and the
         /// metrics count them with the reason `hubs_max`. Existing hubs keep working.
         ///
-        /// A single caller can create at most eight ninths of the allowed hubs, for example 80 of 90. A caller
-        /// is a user, the address of clients that have no user, or your application when it calls the REST API.
+        /// A single caller can create at most eight ninths of the allowed hubs, for example 80 of 90. Each user
+        /// is one caller, and so is your application when it calls the REST API. Clients without a user id are
+        /// one caller if they have the same address.
         ///
         /// The operating system's limit on open files also limits how many hubs can be open (loaded) at once.
-        /// If you don't set `hubs_max`, the available memory limits that number too.
+        /// If you don't set `hubs_max`, the available memory also limits the number of open hubs.
         ///
         /// Cost: an open hub uses memory and up to six file descriptors. That memory does not count towards
         /// `message_memory_bytes_max`. In NATS, each hub needs its own stream.
@@ -428,13 +434,14 @@ config_tables! {
         /// The memory limit covers messages, the entries in each session's outbox (send buffer), pending
         /// requests and partly received messages. A message that goes to many sessions counts only once. The
         /// limit also covers the state of sessions: their groups, their permissions, and the ack ids of their
-        /// executed requests. That state may exceed the limit by a quarter.
+        /// executed requests. The state of sessions may take the total up to a quarter above the limit.
         ///
-        /// Cost: several pools of memory come on top of `message_memory_bytes_max`, and most are a fraction
-        /// of it. Events for event handlers (webhooks) may use an eighth (at least 4 MiB). The handlers'
-        /// responses may use a quarter (at least 64 MiB). Undelivered notifications may use a quarter (4 to 256
-        /// MiB). The state of hubs, such as message ids, may use a quarter (at least 32 MiB). History may use
-        /// half. When one hub or user fills a pool, other hubs and users may exceed that pool's size.
+        /// Cost: the gateway needs several pools of memory in addition to `message_memory_bytes_max`. The size
+        /// of most pools depends on this key. Events for event handlers (webhooks) may use an eighth of the
+        /// key's value (at least 4 MiB). The handlers' responses may use a quarter (at least 64 MiB).
+        /// Undelivered notifications may use a quarter (4 to 256 MiB). The state of hubs, such as message ids,
+        /// may use a quarter (at least 32 MiB). History may use half. When one hub or user fills a pool, other
+        /// hubs and users may exceed that pool's size, so that they are not locked out.
         ///
         /// Danger: at the limit, the gateway picks the user, address or hub that uses the most memory, refuses
         /// its requests, and ends its sessions.
@@ -487,8 +494,9 @@ config_tables! {
         all_hubs_have_history_and_presence: bool = false;
 
         /// Maximum size of the log that a hub keeps because of `log_retention_seconds`, in bytes. The default
-        /// is 1 GiB, or 32 MiB if the log is in memory. Whatever you set, the gateway uses at most an eighth of
-        /// each of these: the disk's size, `hub_log_bytes_max`, and NATS's storage limit.
+        /// is 1 GiB, or 32 MiB if the log is in memory. Whatever you set, the gateway keeps no more than an
+        /// eighth of the disk's size. With NATS, it keeps no more than an eighth of `hub_log_bytes_max`, and no
+        /// more than an eighth of NATS's storage limit.
         ///
         /// This key is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If
         /// you lower the value, the change waits until you confirm it with `oncewire rules apply`.
@@ -502,12 +510,13 @@ config_tables! {
 
         /// Maximum size of a hub's message history, in bytes, for all its groups together. Each message takes
         /// the size of its content plus 300 bytes. At the limit, the gateway drops the oldest messages, and
-        /// logs a warning. If one publisher or group holds more than an eighth of the limit, the gateway drops
-        /// its messages first.
+        /// logs a warning. If one publisher or group holds more than an eighth of the limit, the gateway first
+        /// drops the messages of that publisher or group.
         ///
-        /// The history of all hubs together may use half as much memory as `message_memory_bytes_max`, on top of
-        /// that limit. While that memory is full, new messages make the largest hubs drop their oldest. You can't
-        /// raise this key beyond that amount.
+        /// The history of all hubs together shares one pool of memory, whose size is half of
+        /// `message_memory_bytes_max`. The pool does not count towards that limit. While the pool is
+        /// full, new messages make the largest hubs drop their oldest messages. You can't raise
+        /// `history_bytes_max` beyond the pool's size.
         ///
         /// This key is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If
         /// a lower value would delete messages, the change waits until you confirm it with
@@ -523,8 +532,8 @@ config_tables! {
         /// the general sections for that hub. To turn history off for one hub, set `history = []` in that hub's
         /// section.
         ///
-        /// The history sections are hub rules, which means that each hub stores them. If a change would
-        /// delete messages, confirm it with `oncewire rules apply`.
+        /// The history sections are hub rules: each hub stores them with its data, so that all gateways agree
+        /// on them. If a change would delete messages, confirm it with `oncewire rules apply`.
         ///
         /// Cost: each hub that has a history rule uses up to `history_bytes_max` of memory.
         #[schemars(extend("x-hub-override" = true), length(max = 100))]
@@ -536,17 +545,20 @@ config_tables! {
         ///
         /// To give one hub different handlers, write `[[hubs."name".event_handlers]]` sections, which replace
         /// all the general sections for that hub. To give a hub no handlers, set `event_handlers = []` in that
-        /// hub's section. The hubs of the demo page don't inherit the general handlers.
+        /// hub's section. The hubs of the demo page (`oncewire dev` or `serve --demo`) don't inherit the
+        /// general handlers.
         #[schemars(extend("x-hub-override" = true))]
         event_handlers: Vec<EventHandler> = Vec::new(), reloadable: true;
 
         /// The groups that have presence, which lets clients see who is in a group. Write one `[[presence]]`
         /// section for each pattern of group names. If several sections match a group, the first one applies.
-        /// These sections are hub rules, which means that each hub stores them.
+        /// These sections are hub rules: each hub stores them with its data, so that all gateways agree on
+        /// them.
         ///
         /// To give one hub different presence rules, write `[[hubs."name".presence]]` sections, which replace
         /// all the general sections for that hub. To turn presence off for one hub, set `presence = []` in that
-        /// hub's section. The hubs of the demo page don't inherit the general sections.
+        /// hub's section. The hubs of the demo page (`oncewire dev` or `serve --demo`) don't inherit the
+        /// general sections.
         #[schemars(extend("x-hub-override" = true), length(max = 100))]
         presence: Vec<Presence> = Vec::new(), reloadable: true;
 
@@ -575,8 +587,9 @@ config_tables! {
         /// reconnects within this time can resume the session. Azure's client SDKs try to resume for 30
         /// seconds, so the gateway warns you about a value below 30.
         ///
-        /// If a client sends a WebSocket close frame without a code, the gateway keeps the session for at most
-        /// 10 seconds. The method `stop()` of Azure's JavaScript SDK sends such a frame.
+        /// If a client closes its WebSocket without a close code, the gateway usually keeps the session for
+        /// only 10 seconds, or less if you set a lower value. The method `stop()` of Azure's JavaScript SDK
+        /// closes the socket in that way.
         ///
         /// Cost: the session and its outbox (send buffer) stay in memory for this long, even if the client
         /// never returns.
@@ -599,7 +612,8 @@ config_tables! {
         /// one copy of the message.
         ///
         /// Danger: if an outbox exceeds this limit, the gateway ends the session with close code 1008. Azure's
-        /// client SDKs acknowledge messages only once a second, and Azure's Java SDK only every 5 seconds.
+        /// client SDKs acknowledge messages only once a second, and Azure's Java SDK only every 5 seconds. So
+        /// the outbox must have room for all messages that a client gets in that time.
         outbox_messages_max: usize = 30_000, range: 1..=1_000_000;
 
         /// Maximum total size of the messages in a session's outbox (send buffer), in bytes. The outbox holds
@@ -615,17 +629,18 @@ config_tables! {
         /// exceed the rate, and keeps them in order. The value 0 means no limit.
         ///
         /// Danger: if too many of a session's requests are waiting, the gateway ends the session with close
-        /// code 1008. The gateway also ends a session if one request would have to wait more than 10 seconds,
-        /// unless the session is an extended session, as Oncewire's own clients open. Azure's SDKs can run into
-        /// this limit, because they join all their groups at once when they start a new session.
+        /// code 1008. The gateway also ends a session if one request would have to wait more than 10 seconds.
+        /// The 10 seconds don't apply to extended sessions, the kind that Oncewire's own clients open. Azure's
+        /// SDKs can exceed the 10 seconds, because they join all their groups at once when they start a new
+        /// session.
         messages_per_second: u64 = 0, range: 0..=1_000_000, reloadable: true;
 
         /// Rate limit: the total size of the requests that a user may send per second, in bytes. Apart from the
         /// unit, this limit works like `messages_per_second`.
         ///
-        /// Danger: if a client sends one message that is much larger than 10 times this value, the client's
-        /// next request would have to wait too long, and the gateway ends the session. This does not happen to
-        /// extended sessions, which Oncewire's own clients open.
+        /// Danger: if a client sends one message that is much larger than 10 times this value, the rate limit
+        /// would delay the client's next request by more than 10 seconds. The gateway then ends the session,
+        /// unless it is an extended session, the kind that Oncewire's own clients open.
         bytes_per_second: u64 = 0, range: 0..=GIB, reloadable: true;
 
         /// Interval between the gateway's WebSocket pings, in seconds. The gateway closes a socket after three
@@ -650,17 +665,17 @@ config_tables! {
         compression: bool = false, reloadable: true;
 
         /// Which REST requests the gateway executes only once, even if your server retries them. The gateway
-        /// recognizes a retry by its header `x-ms-client-request-id`, and returns the original response. This
-        /// key does not affect requests that have the header `Repeatability-Request-ID`.
+        /// recognizes a retry by its header `x-ms-client-request-id`, and returns the original response. The
+        /// gateway recognizes retries with the header `Repeatability-Request-ID` even if this key is `off`.
         idempotency: Idempotency = Idempotency::Sends;
 
         /// Turns on the retry guard, which prevents duplicate messages from Azure's client SDKs. After a
         /// reconnect, these SDKs may send a request again under a new ack id. For this many seconds after a
         /// session resumes, the gateway recognizes such a request, and does not execute it twice.
         ///
-        /// Azure's synchronous Python SDK needs the value 60, and Azure's other SDKs need 10. The value 0 turns
-        /// the retry guard off. This key is a hub rule: the hub stores the value with its data, so that all
-        /// gateways agree on it.
+        /// The time must cover all of an SDK's retries: set 60 for Azure's synchronous Python SDK, and 10 for
+        /// Azure's other SDKs. The value 0 turns the retry guard off. This key is a hub rule: the hub stores
+        /// the value with its data, so that all gateways agree on it.
         ///
         /// Cost: up to one WebSocket ping a second for each socket that publishes.
         ///
@@ -673,12 +688,12 @@ config_tables! {
         /// `oncewire-message-id`. The hub publishes a message with that id only once, and refuses different
         /// content with the same id.
         ///
-        /// The hub compares a message id only with earlier ids of the same owner, such as the same user. So two
-        /// users can use the same id for different messages.
+        /// Two users can use the same message id for different messages. Each id has an owner, such as the user
+        /// who published the message, and the hub compares only the ids of the same owner.
         ///
         /// This key is a hub rule: the hub stores the value with its data, so that all gateways agree on it. If
-        /// you turn the key off while the hub remembers ids, the change waits until you confirm it with
-        /// `oncewire rules apply`.
+        /// you turn the key off while the hub remembers ids, the hub would forget them. So the change waits
+        /// until you confirm it with `oncewire rules apply`.
         message_ids: bool = true, reloadable: true;
 
         /// How long a hub remembers a message id to detect duplicates, in seconds. See `message_ids`. This key
@@ -686,9 +701,9 @@ config_tables! {
         /// lower the value while the hub remembers ids, the change waits until you confirm it with
         /// `oncewire rules apply`.
         ///
-        /// A hub remembers the ids of REST requests (see `idempotency`) for the same time, but for at least 300
-        /// seconds. The time in a request's header `Repeatability-First-Sent` may be at most that far in the
-        /// past.
+        /// A hub remembers the ids of REST requests (see `idempotency`) for `message_id_window_seconds` too,
+        /// but for at least 300 seconds. The gateway refuses a request whose header `Repeatability-First-Sent`
+        /// is older than that, because the hub may have forgotten the request's id.
         message_id_window_seconds: u32 = 300, range: 60..=WEEK_SECONDS, reloadable: true;
 
         /// Maximum number of message ids that a hub remembers to detect duplicates. At the limit, the hub
@@ -702,7 +717,7 @@ config_tables! {
         ///
         /// Cost: each id takes about 100 bytes of memory. All hubs share one pool for this memory, whose size
         /// is a quarter of `message_memory_bytes_max`, and at least 32 MiB. When the pool is full, the gateway
-        /// refuses new ids from whoever holds the most of the pool.
+        /// refuses new ids from the user or hub that holds the most of the pool.
         ///
         /// Danger: if a publisher sends a message again after the hub has forgotten its id, the message is
         /// published twice.

@@ -43,8 +43,9 @@ table! {
         client_ids: Vec<String> = Vec::new();
 
         /// Claims that every token must have, each with a required value. The token's claim must equal that
-        /// value, or be a list that contains the value. Use this key to accept access tokens but refuse ID
-        /// tokens. Write numbers and booleans in quotes.
+        /// value, or be a list that contains the value. To refuse the provider's ID tokens, require a value
+        /// that only its access tokens have, such as `token_use = "access"` for Amazon Cognito. Write numbers
+        /// and booleans in quotes.
         #[schemars(extend("examples" = [{"token_use": "access"}]))]
         required_claims: BTreeMap<String, String> = BTreeMap::new();
 
@@ -66,9 +67,10 @@ table! {
         /// Danger: with `*`, any client can create hubs, and so use up most of `hubs_max`.
         hubs: Vec<String> = vec!["*".into()];
 
-        /// The claim that lists the hubs that a token is valid for. The claim can select only from the hubs in
-        /// this provider's key `hubs`, and `*` in the claim selects all of those. A token without the claim is
-        /// valid for no hub. If you don't set `hubs_claim`, every token is valid for all the hubs in `hubs`.
+        /// The claim that lists the hubs that a token is valid for. The claim can select only from the hubs
+        /// that the setting `hubs` allows for this provider, and `*` in the claim selects all of those. If you
+        /// set `hubs_claim`, a token without the claim is valid for no hub. If you don't set `hubs_claim`,
+        /// every token is valid for all the hubs in `hubs`.
         hubs_claim: Option<String> = None, example: "hubs";
 
         /// The claim that contains a client's user id. For a caller of the REST API, this claim provides the
