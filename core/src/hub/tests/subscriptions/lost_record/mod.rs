@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
-use proptest::test_runner::{RngSeed, TestRunner};
+use proptest::test_runner::TestRunner;
 
 use self::steps::{GROUPS, ID_SECONDS_MIN, KINDS, Step, StepRunner, kind_of, steps};
 use super::repair::Damage;
@@ -615,10 +615,7 @@ fn check(case: &Case, stride: usize) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        rng_seed: RngSeed::Fixed(0),
-        ..ProptestConfig::with_cases(128)
-    })]
+    #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
     #[ignore = "slow"]
