@@ -61,6 +61,9 @@ jobs:
       - name: Make room for the builds and the backups
         run: rm -rf /unused/*/*
       - uses: actions/checkout@v6
+        with:
+          # The step operations-from-release builds an earlier commit.
+          fetch-depth: 0
       - uses: ./.github/actions/tools
       - name: Run this job's steps
         shell: bash
