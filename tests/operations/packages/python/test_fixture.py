@@ -1,5 +1,6 @@
 """The fixture, its faults with the official SDKs, and its cleanup."""
 
+import asyncio
 import contextlib
 import json
 import os
@@ -13,6 +14,7 @@ import oncewire
 import pytest
 import websocket
 from azure.messaging.webpubsubclient import WebPubSubClient
+from azure.messaging.webpubsubclient.aio import WebPubSubClient as AsyncWebPubSubClient
 from azure.messaging.webpubsubclient.models import SendMessageError
 from azure.messaging.webpubsubservice import WebPubSubServiceClient
 
@@ -88,14 +90,24 @@ def test_a_publish_is_executed_although_its_ack_is_lost(oncewire_gateway):
 
 
 def test_a_session_survives_a_crash(oncewire_gateway):
-    with Client(oncewire_gateway, "ann") as client:
-        oncewire_gateway.crash()
-        with pytest.raises(oncewire.GatewayError, match="restart it first"):
-            oncewire_gateway.drop_socket()
-        oncewire_gateway.restart()
-        send(oncewire_gateway, "x")
-        until(lambda: client.received and client.sessions)
-        assert (client.received, len(client.sessions)) == (["x"], 1)
+    # The synchronous client can stop resuming when its gateway dies.
+    async def crash_and_receive():
+        sessions, messages = asyncio.Queue(), asyncio.Queue()
+        url = oncewire_gateway.client_url(user="ann", groups=["g"])
+        client = AsyncWebPubSubClient(url)
+        await client.subscribe("connected", sessions.put)
+        await client.subscribe("group-message", messages.put)
+        async with asyncio.timeout(PATIENCE_SECONDS), client:
+            await sessions.get()
+            oncewire_gateway.crash()
+            with pytest.raises(oncewire.GatewayError, match="restart it first"):
+                oncewire_gateway.drop_socket()
+            oncewire_gateway.restart()
+            send(oncewire_gateway, "x")
+            assert (await messages.get()).data == "x"
+            assert sessions.empty() and messages.empty()
+
+    asyncio.run(crash_and_receive())
 
 
 @pytest.mark.parametrize("oncewire_settings", [{"hubs": {"open": {"anonymous": True}}}])
