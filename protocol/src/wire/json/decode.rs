@@ -24,7 +24,7 @@ use crate::wire::{
 /// Decodes a message from a client.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     let mut object = Object::default();
-    object.parse(frame)?;
+    object.parse_request(frame)?;
     let kind = message_type(&object)?;
     match RequestKind::from_type(&kind) {
         RequestKind::JoinGroup => {

@@ -127,9 +127,17 @@ impl<'a> Object<'a> {
     /// Fails if the message is not a single JSON object, or is nested too deeply.
     pub(super) fn parse(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
         self.scan(message)?;
-        // Only a transaction may exceed the depth limit, by two levels: the `messages` array and the element
-        // of that array that holds a payload. Receivers get each message without those two levels, so what
-        // they get is within the limit.
+        if exceeds_depth(message, JSON_DEPTH_MAX) {
+            return Err(DecodeError::TooDeep);
+        }
+        Ok(())
+    }
+
+    /// Like `parse`, but a transaction may exceed the depth limit by two levels: the `messages` array and the
+    /// element of that array that holds a payload. Receivers get each message without those two levels, so what
+    /// they get is within the limit.
+    pub(super) fn parse_request(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
+        self.scan(message)?;
         if exceeds_depth(message, JSON_DEPTH_MAX)
             && (!self.is_transaction() || exceeds_depth(message, JSON_DEPTH_MAX + 2))
         {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{decode_downstream, decode_upstream, encode_upstream};
+use super::{decode_downstream, decode_json_content, decode_upstream, encode_upstream};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, GROUP_NAME_UTF16_MAX, JSON_DEPTH_MAX};
 use crate::wire::{
     AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, MetadataError,
@@ -223,6 +223,19 @@ fn nesting_depth_is_limited_in_every_property() {
         decode_request(&r#"{"metadata":"#.repeat(100_000)),
         Err(DecodeError::Malformed)
     );
+}
+
+#[test]
+fn only_a_request_gets_the_extra_depth_of_a_transaction() {
+    let message = |depth: usize| {
+        let data = "[".repeat(depth) + &"]".repeat(depth);
+        Bytes::from(format!(r#"{{"type":"transaction","data":{data}}}"#))
+    };
+    assert!(decode_json_content(&message(JSON_DEPTH_MAX - 1)).is_ok());
+    let deep = message(JSON_DEPTH_MAX);
+    assert_eq!(decode_json_content(&deep), Err(DecodeError::TooDeep));
+    assert_eq!(decode_downstream(&deep), Err(DecodeError::TooDeep));
+    assert!(decode_upstream(&deep).is_ok());
 }
 
 #[test]
