@@ -339,16 +339,18 @@ impl History {
 
     /// Returns true if it may be the byte limit that has pruned the message at `mark`.
     fn may_have_evicted(&self, mark: Mark) -> bool {
-        (Offset(1)..=self.evicted_through).contains(&mark.offset)
+        // A forgotten group's mark may be that of a newer message of another group.
+        let through = self.evicted_through.max(self.default_pruned_mark.offset);
+        self.evicted_through > Offset(0) && (Offset(1)..=through).contains(&mark.offset)
     }
 
-    /// Returns the mark of the newest message that is missing from a group's buffer, if it has one.
+    /// Returns the mark of the newest message that may be missing from a group's buffer.
     fn last_lost(&self, group: &GroupName) -> Mark {
         if let Some(oldest) = self.buffers.get(group).and_then(Buffer::oldest) {
             return oldest.previous.max(self.hole_of(group));
         }
         let empty = self.empty.get(group);
-        empty.map(|(_, mark)| *mark).unwrap_or_default()
+        empty.map_or(self.default_pruned_mark, |(_, mark)| *mark)
     }
 
     fn hole_of(&self, group: &GroupName) -> Mark {

@@ -570,6 +570,25 @@ fn a_cut_drops_the_oldest_once_and_a_rewind_reports_it() {
 }
 
 #[test]
+fn a_cut_is_reported_after_the_group_is_forgotten_with_a_newer_one() {
+    let mut world = hub(keep(10));
+    world.say("g", "a");
+    world.say("g2", "b");
+    for record in [
+        HistoryRecord::HistoryDeleted(group("g2")),
+        HistoryRecord::HistoryCut(0),
+    ] {
+        let action = Action::Append(Body::History(record));
+        world.execute(action).unwrap();
+    }
+    assert_eq!(world.rewind_outcome("g", 1), "0 incomplete");
+    world.say("g", "c");
+    world.restart_from_checkpoint();
+    assert_eq!(world.rewind_outcome("g", 2), "1 incomplete");
+    assert_eq!(world.rewind_outcome("g", 1), "1");
+}
+
+#[test]
 fn a_flood_of_short_lived_groups_stays_within_the_pool() {
     let mut world = World::with_config(settings(), 4_000).with_history(keep(10));
     for number in 0..100 {

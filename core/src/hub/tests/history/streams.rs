@@ -295,6 +295,16 @@ fn the_end_of_an_evicted_stream_does_not_make_a_count_complete() {
 }
 
 #[test]
+fn the_end_of_an_evicted_stream_does_not_make_a_forgotten_group_complete() {
+    let mut world = hub(keep(10));
+    world.stream(1, "a");
+    let cut = Body::History(HistoryRecord::HistoryCut(0));
+    world.execute(Action::Append(cut)).unwrap();
+    world.append(&last_parts(2, "")).unwrap();
+    assert_eq!(world.rewind_outcome("g", 1), "0 incomplete");
+}
+
+#[test]
 fn a_stream_that_began_before_its_rule_or_a_deletion_is_not_kept() {
     let mut world = hub(Rules::default());
     world.stream(1, "a");
