@@ -136,8 +136,8 @@ pub struct HistoryCheckpoint {
     /// The mark of the last message published in the hub, whether or not a history buffer has kept it.
     #[n(1)]
     pub last_message: Mark,
-    /// The highest offset of a message that was pruned to keep the hub's whole history within its byte limit,
-    /// or 0 if none was.
+    /// No message after this offset was pruned to keep the hub's whole history within its byte limit. It is 0 if
+    /// none ever was.
     #[n(2)]
     pub evicted_through: Offset,
     /// The pages, oldest first. Each has its id, and a bitmap of the items that have been removed from it.

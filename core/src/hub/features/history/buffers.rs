@@ -73,7 +73,7 @@ pub struct History {
     pub(super) partial_sends: PartialSends,
     /// The mark of the hub's last message, whether or not history has kept it.
     last_message: Mark,
-    /// The highest offset of a message that was pruned to stay within `history_bytes_max`.
+    /// See [`HistoryCheckpoint::evicted_through`].
     evicted_through: Offset,
     /// `Some` from a change of rules until all buffers follow the new rules. `prune` adapts the buffers in
     /// the order of their groups' names, and continues from this bound.
@@ -330,27 +330,13 @@ impl History {
             let empty = self.empty.get(group);
             view.pruned = empty.map_or_else(|| self.unknown_mark(rule), |(_, mark)| *mark);
         }
-        view.has_evicted = self.may_have_evicted(view.pruned)
-            && view.pruned != self.kept_after(rule)
+        // A mark doesn't say why its message is missing, and may stand for many groups. So after the hub's first
+        // eviction, each message that the rule would still keep counts as evicted.
+        view.has_evicted = self.evicted_through > Offset(0)
+            && view.pruned.offset > Offset(0)
             && expiry(view.pruned.time, rule) > time
             && count < rule.messages_max as usize;
         Some(view)
-    }
-
-    /// Returns true if it may be the byte limit that has pruned the message at `mark`.
-    fn may_have_evicted(&self, mark: Mark) -> bool {
-        // A forgotten group's mark may be that of a newer message of another group.
-        let through = self.evicted_through.max(self.default_pruned_mark.offset);
-        self.evicted_through > Offset(0) && (Offset(1)..=through).contains(&mark.offset)
-    }
-
-    /// Returns the mark of the newest message that may be missing from a group's buffer.
-    fn last_lost(&self, group: &GroupName) -> Mark {
-        if let Some(oldest) = self.buffers.get(group).and_then(Buffer::oldest) {
-            return oldest.previous.max(self.hole_of(group));
-        }
-        let empty = self.empty.get(group);
-        empty.map_or(self.default_pruned_mark, |(_, mark)| *mark)
     }
 
     fn hole_of(&self, group: &GroupName) -> Mark {
@@ -440,9 +426,6 @@ impl History {
             let start = message.stream_start();
             if oldest.is_none_or(|oldest| Some(oldest.message_ref.offset) > start) {
                 // The stream has been pruned, or began before the group had a rule.
-                if self.may_have_evicted(self.last_lost(group)) {
-                    self.evicted_through = message.message_ref.offset;
-                }
                 return self.set_pruned(group, message.mark());
             }
         }
@@ -610,7 +593,7 @@ impl History {
             };
             self.evicted_count += 1;
             self.prune_oldest(&group, false);
-            self.evicted_through = self.evicted_through.max(self.last_lost(&group).offset);
+            self.evicted_through = self.last_message.offset;
         } else if self.empty_bytes as u64 > cut_to.min(EMPTY_BYTES_MAX as u64)
             && let Some((_, group)) = self.empty_queue.first().cloned()
             && let Some(mark) = self.remove_empty(&group)

@@ -589,6 +589,19 @@ fn a_cut_is_reported_after_the_group_is_forgotten_with_a_newer_one() {
 }
 
 #[test]
+fn a_cut_is_reported_after_the_forgotten_group_gets_a_new_pattern() {
+    let mut world = hub(keep(10));
+    world.say("g", "a");
+    let cut = Body::History(HistoryRecord::HistoryCut(0));
+    world.execute(Action::Append(cut)).unwrap();
+    world.say("other", "b");
+    world.configure(rules([rule("g", 10, 30)]));
+    assert_eq!(world.rewind_outcome("g", 1), "0 incomplete");
+    world.say("g", "c");
+    assert_eq!(world.rewind_outcome("g", 2), "1 incomplete");
+}
+
+#[test]
 fn a_flood_of_short_lived_groups_stays_within_the_pool() {
     let mut world = World::with_config(settings(), 4_000).with_history(keep(10));
     for number in 0..100 {
