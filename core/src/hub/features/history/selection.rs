@@ -55,8 +55,9 @@ impl MessageRun<'_> {
 /// * `views` has fewer groups than when `plan` was made, because a group has lost its history rule since.
 /// * The rewind starts at a time or a position, and a group may have pruned a message after that start.
 /// * The rewind asks for a count or a time, and the beginning of an open stream is no longer kept.
-/// * The rewind asks for the last N messages, a group has fewer than N, and the byte limit on the hub's whole
-///   history may be the cause. Messages that the group's own rule has pruned don't count as missing.
+/// * The rewind asks for the last N messages, a group has fewer than N or lacks a stream among them, and the byte
+///   limit on the hub's whole history may be the cause. Messages that the group's own rule has pruned don't count
+///   as missing.
 pub fn select<'a>(
     plan: &RewindPlan,
     views: &[(HistoryView<'a>, bool)],
@@ -167,6 +168,10 @@ fn select_in_group<'a>(
         candidates.push(&**kept);
     }
 
+    // A pruned stream can have parts that are newer than the oldest candidate.
+    let has_hole = candidates
+        .last()
+        .is_some_and(|oldest| view.pruned.place() > oldest.message_ref);
     let mut messages = Vec::new();
     let mut filter = Filter::from_oldest(usize::MAX);
     let is_continued = may_split && is_complete;
@@ -185,13 +190,13 @@ fn select_in_group<'a>(
         is_complete &= view.open_streams.iter().all(|open| streams.contains(open));
     }
     let count = counter.count();
-    let may_be_missing = match start {
-        RewindStart::Last(_) => view.has_evicted,
+    let is_pruned_wanted = is_wanted(view.pruned.place(), view.pruned.time, count);
+    let has_gap = match start {
+        RewindStart::Last(_) => view.has_evicted && (is_pruned_wanted || has_hole),
         RewindStart::Since(_) | RewindStart::After(_) | RewindStart::AfterMessage(_) => {
-            view.pruned.offset.0 > 0
+            view.pruned.offset.0 > 0 && is_pruned_wanted
         }
     };
-    let has_gap = may_be_missing && is_wanted(view.pruned.place(), view.pruned.time, count);
     (messages, is_complete && !has_gap)
 }
 

@@ -291,6 +291,12 @@ fn the_end_of_an_evicted_stream_does_not_make_a_count_complete() {
     world.say("g", "x");
     world.append(&last_parts(4, "")).unwrap();
     assert_eq!(world.rewind_outcome("g", 2), "1 incomplete");
+    assert_eq!(
+        world.rewind_outcome("g", 1),
+        "1 incomplete",
+        "the stream ended last, so a count of 1 asks for it"
+    );
+    world.say("g", "y");
     assert_eq!(world.rewind_outcome("g", 1), "1");
 }
 
