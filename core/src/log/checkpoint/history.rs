@@ -154,6 +154,9 @@ pub struct HistoryCheckpoint {
     /// The sends that history has not kept because they were for only some members.
     #[cbor(n(6), skip_if = "PartialSendsCheckpoint::is_empty")]
     pub partial_sends: PartialSendsCheckpoint,
+    /// The hub's time of the message at `evicted_through`. `None` if that is 0, or if an older build wrote this.
+    #[n(7)]
+    pub evicted_time: Option<Time>,
 }
 
 /// The last send with a filter or exclusions to each group that has history.

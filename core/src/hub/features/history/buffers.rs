@@ -75,6 +75,8 @@ pub struct History {
     last_message: Mark,
     /// See [`HistoryCheckpoint::evicted_through`].
     evicted_through: Offset,
+    /// See [`HistoryCheckpoint::evicted_time`].
+    evicted_time: Option<Time>,
     /// `Some` from a change of rules until all buffers follow the new rules. `prune` adapts the buffers in
     /// the order of their groups' names, and continues from this bound.
     adapt_from: Option<Bound<GroupName>>,
@@ -159,10 +161,13 @@ impl History {
             evicted_through,
             ..
         } = *stored;
+        // Older builds store no time, so any message may have been evicted.
+        let assumed_time = (evicted_through > Offset(0)).then_some(last_message.time);
         let mut history = Self {
             default_pruned_mark,
             last_message,
             evicted_through,
+            evicted_time: stored.evicted_time.or(assumed_time),
             kept_after: stored.kept_after.clone(),
             holes: stored.holes.clone(),
             partial_sends: PartialSends::restore(&stored.partial_sends),
@@ -207,6 +212,7 @@ impl History {
             default_pruned_mark,
             last_message,
             evicted_through,
+            evicted_time: self.evicted_time,
             pages: self.pages.to_checkpoint(),
             holes: self.holes.clone(),
             kept_after: self.kept_after.clone(),
@@ -330,11 +336,12 @@ impl History {
             let empty = self.empty.get(group);
             view.pruned = empty.map_or_else(|| self.unknown_mark(rule), |(_, mark)| *mark);
         }
-        // A mark doesn't say why its message is missing, and may stand for many groups. So after the hub's first
-        // eviction, each message that the rule would still keep counts as evicted.
-        view.has_evicted = self.evicted_through > Offset(0)
+        // A mark doesn't say why its message is missing, and may stand for many groups. So for the rule's time after
+        // any eviction in the hub, each missing message that the rule would still keep counts as evicted.
+        let is_recent = |at: Time| expiry(at, rule) > time;
+        view.has_evicted = self.evicted_time.is_some_and(is_recent)
             && view.pruned.offset > Offset(0)
-            && expiry(view.pruned.time, rule) > time
+            && is_recent(view.pruned.time)
             && count < rule.messages_max as usize;
         Some(view)
     }
@@ -594,6 +601,7 @@ impl History {
             self.evicted_count += 1;
             self.prune_oldest(&group, false);
             self.evicted_through = self.last_message.offset;
+            self.evicted_time = Some(self.last_message.time);
         } else if self.empty_bytes as u64 > cut_to.min(EMPTY_BYTES_MAX as u64)
             && let Some((_, group)) = self.empty_queue.first().cloned()
             && let Some(mark) = self.remove_empty(&group)

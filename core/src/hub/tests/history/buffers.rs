@@ -602,6 +602,23 @@ fn a_cut_is_reported_after_the_forgotten_group_gets_a_new_pattern() {
 }
 
 #[test]
+fn an_eviction_is_not_reported_after_its_message_would_have_expired() {
+    let mut world = hub(keep(10));
+    world.say("g2", "a b");
+    let cut = Body::History(HistoryRecord::HistoryCut(301));
+    world.execute(Action::Append(cut)).unwrap();
+    world.wait_ms(20_000);
+    world.say("g", "c");
+    let deleted = Body::History(HistoryRecord::HistoryDeleted(group("g")));
+    world.execute(Action::Append(deleted)).unwrap();
+    world.say("g", "d");
+    world.restart_from_checkpoint();
+    assert_eq!(world.rewind_outcome("g2", 5), "1 incomplete");
+    world.wait_ms(10_000);
+    assert_eq!(world.rewind_outcome("g", 5), "1");
+}
+
+#[test]
 fn a_flood_of_short_lived_groups_stays_within_the_pool() {
     let mut world = World::with_config(settings(), 4_000).with_history(keep(10));
     for number in 0..100 {

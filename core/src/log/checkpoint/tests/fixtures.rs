@@ -31,12 +31,16 @@ fn the_encoding_of_the_hub_part_is_stable() {
         is_upgraded: true,
         ..bare.clone()
     };
+    let mut evicted = bare.clone();
+    evicted.history.evicted_through = Offset(5);
+    evicted.history.evicted_time = Some(Time(6));
     let parts = [
         ("full", hub()),
         ("bare", bare),
         ("silent-worker", hub_with_silent_worker()),
         ("emptied", emptied),
         ("upgraded", upgraded),
+        ("evicted", evicted),
     ];
     check(
         "hub-parts.txt",
@@ -278,6 +282,7 @@ pub(super) fn hub() -> HubCheckpoint {
             default_pruned_mark: mark(1),
             last_message: mark(3),
             evicted_through: Offset(5),
+            evicted_time: None,
             pages: vec![(6, vec![0b101])],
             holes: [(group("h"), mark(7))].into(),
             kept_after: [("g*".to_owned(), mark(10))].into(),

@@ -118,7 +118,7 @@ async fn join(
     };
     let ack = result.map_err(|error| escaped_failure(format!("can't join {group}: {error}")))?;
     if ack.rewind.is_some_and(|rewind| !rewind.is_complete) {
-        print_notice("the rewind is incomplete: its oldest messages are missing");
+        print_notice("the rewind is incomplete: some of its messages may be missing");
     }
     Ok(ack.rewind.and_then(|rewind| rewind.after))
 }
