@@ -183,20 +183,34 @@ impl Wire<'_> {
     }
 }
 
+/// Returns the length of the writer's own ping at the start of `bytes`, or 0 if there is none. Its payload has 0 or 4
+/// bytes, while that of the outbox's pings has 16.
+fn keepalive_ping_bytes(bytes: &[u8]) -> usize {
+    const FINAL_PING: u8 = 0x80 | Opcode::Ping as u8;
+    match bytes {
+        [FINAL_PING, 0 | 4, ..] => message_bytes(bytes),
+        _ => 0,
+    }
+}
+
 impl Connection for Wire<'_> {
     fn poll_write(&mut self, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if !self.unwritten.is_empty() {
             return self.write_remainder(bytes);
         }
         let polled = self.write_to_pipe(bytes);
-        if let Poll::Ready(Ok(taken)) = polled {
-            let mut end = 0;
-            while end < taken {
-                end += message_bytes(&bytes[end..]);
-            }
-            self.unwritten.extend_from_slice(&bytes[taken..end]);
-            self.stats.is_rewound |= end < bytes.len();
+        let taken = match polled {
+            Poll::Ready(Ok(taken)) => taken,
+            Poll::Pending => 0,
+            Poll::Ready(Err(_)) => return polled,
+        };
+        // The outbox can't produce the writer's own ping again, so it is owed even if none of its bytes was taken.
+        let mut end = keepalive_ping_bytes(bytes);
+        while end < taken {
+            end += message_bytes(&bytes[end..]);
         }
+        self.unwritten.extend_from_slice(&bytes[taken..end]);
+        self.stats.is_rewound |= taken > 0 && end < bytes.len();
         polled
     }
 
