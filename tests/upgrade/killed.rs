@@ -25,7 +25,7 @@ use crate::cluster::nodes::Node;
 use crate::support::*;
 
 const HUB: &str = "killed";
-const SETTINGS: &str = "session_retention_seconds = 604800\n\
+pub const SETTINGS: &str = "session_retention_seconds = 604800\n\
                         history_bytes_max = 1048576\n\
                         [[history]]\n\
                         groups = '**'\n\
@@ -88,7 +88,7 @@ async fn open_with_rewind(application: &Application, user: &str) -> Socket {
     socket
 }
 
-async fn fill_history(application: &Application, prefix: &str) {
+pub async fn fill_history(application: &Application, prefix: &str) {
     for number in 0..PUBLISHERS {
         let name = format!("{prefix}-{number}");
         let mut socket = application.open(Token::user(&name)).await;

@@ -5,7 +5,7 @@
 //!
 //! Each store has two hubs with the same story, which `prelude.rs` and `writer.rs` tell and `reader.rs` continues. The hub
 //! `logged` has it as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
-//! A third hub has been emptied: see `emptied.rs`. `killed.rs` has further stores, and backups.
+//! A third hub has been emptied: see `emptied.rs`. `evicted.rs` and `killed.rs` have further stores, and backups.
 //!
 //! | User | Leaves |
 //! |---|---|
@@ -25,6 +25,7 @@
 mod application;
 mod coverage;
 mod emptied;
+mod evicted;
 mod handler;
 mod killed;
 mod prelude;
@@ -62,6 +63,7 @@ async fn go_on_from_each_release(backend: Backend) {
             emptied::read(&application, hub_notes).await;
         }
         gateway.stop().await;
+        evicted::read(backend, &release, &mut contents).await;
     }
     contents.expect_complete(backend);
 }
@@ -91,7 +93,9 @@ async fn manual_write_the_files_of_this_format() {
         writer::write(Backend::Disk, &draft),
         writer::write(Backend::Nats, &draft)
     );
-    killed::write(Backend::Disk, &draft).await;
-    killed::write(Backend::Nats, &draft).await;
+    for backend in [Backend::Disk, Backend::Nats] {
+        killed::write(backend, &draft).await;
+        evicted::write(backend, &draft).await;
+    }
     draft.publish();
 }

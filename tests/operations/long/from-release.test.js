@@ -9,7 +9,7 @@ import { sleep } from "../../tools/js/waiting.js";
 import { rollingRestart } from "../support/crowd.js";
 import { run } from "../support/programs.js";
 
-const RELEASE = "c832422b";
+const RELEASE = "0528abf9";
 /** How long each mix of builds serves the clients. */
 const MIXED_MS = 15_000;
 
