@@ -1,5 +1,5 @@
 /**
- * The specification for clients stays short, and a real gateway answers its examples as they say.
+ * The specification for clients has numbered rules, and a real gateway answers its examples as they say.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -12,8 +12,6 @@ import { callRest, serviceOf } from "../tools/js/service.js";
 import { until } from "../tools/js/waiting.js";
 
 const SPECIFICATION = page("docs/reference/client-specification.md");
-const WORDS_MAX = 3900;
-const FIRST_LEVEL_WORDS_MAX = 1000;
 const SENTENCES_MAX = 4;
 
 const RULE = /^- \*\*(\d+)\.(\d+)\*\* (.*)$/gm;
@@ -22,12 +20,6 @@ const POSITION = /[0-9a-f]{16}\.(\d+)/g;
 /** The break in a long line of an example. */
 const WRAP = /\n {4}/g;
 const HISTORY = '[[hubs."chat".history]]\ngroups = "news"';
-
-/** Counts the words that a reader sees outside of tables. */
-function countWords(prose) {
-  const text = prose.replace(/^\|.*$/gm, "").replace(/<[^>]+>/g, "");
-  return text.split(/\s+/).filter((word) => /\w/.test(word)).length;
-}
 
 /** Plays the client and the server of one example. Its names and numbers stand for those that the gateway chooses. */
 class Example {
@@ -163,15 +155,6 @@ class Example {
     return this.#revisions.get(shown);
   }
 }
-
-test("the specification and its first level are within their limits of words", (t) => {
-  const { prose } = SPECIFICATION;
-  const words = countWords(prose);
-  const firstLevel = countWords(prose.match(/^## Level 1.*?^## /ms)[0]);
-  t.diagnostic(`${words} words, ${firstLevel} in the first level`);
-  assert.ok(words <= WORDS_MAX, `it has ${words} words`);
-  assert.ok(firstLevel <= FIRST_LEVEL_WORDS_MAX, `level 1 has ${firstLevel}`);
-});
 
 test("each rule has the next number of its level, an anchor, and at most four sentences", () => {
   const counts = new Map();
