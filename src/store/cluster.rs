@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use oncewire_core::log::{BootId, Offset};
+use oncewire_core::log::{BootId, Heartbeat};
 use oncewire_protocol::wire::HubName;
 
 use super::{Log, StoreError};
@@ -19,9 +19,13 @@ pub trait Cluster: Send + Sync + 'static {
     /// until it is closed.
     fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult>;
 
-    /// Returns an offset in [`Cluster::log`] that is a few hundred heartbeats before its end. It may have been
-    /// trimmed.
-    fn recent_offset(&self) -> Offset;
+    /// Returns the last few hundred heartbeats that [`Cluster::log`] had at the last call of [`Log::fetch_end`], oldest
+    /// first, each with its sender. They may be an hour old.
+    ///
+    /// # Errors
+    /// Fails if the store does not respond, or a heartbeat expires during the call. The log stays usable.
+    fn recent_heartbeats(&self)
+    -> BoxFuture<'static, Result<Vec<(BootId, Heartbeat)>, StoreError>>;
 
     /// Returns how far the local clock is ahead of the store's, in milliseconds, or `None` if unknown.
     /// Negative if the local clock is behind. Any difference that network delay could explain is left out, so

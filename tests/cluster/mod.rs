@@ -24,3 +24,4 @@ mod slow_link;
 mod startup;
 mod status;
 mod telemetry;
+mod versions;

@@ -212,6 +212,15 @@ impl Node {
         .await;
     }
 
+    /// Returns the number of its own heartbeats that the gateway has read back.
+    pub async fn heartbeats(&self) -> u64 {
+        let request = HttpRequest::new(self.address, "GET", "/metrics");
+        let metrics = String::from_utf8(request.send().await.body).unwrap();
+        let mut lines = metrics.lines();
+        let count = lines.find_map(|line| line.strip_prefix("oncewire_heartbeats_total "));
+        count.unwrap().parse().unwrap()
+    }
+
     /// Returns the gateway's standard error so far.
     pub fn log(&self) -> String {
         self.child.log().text()

@@ -103,21 +103,7 @@ async fn a_second_gateway_under_a_live_name_is_refused_with_and_without_a_hub() 
     let cluster = Cluster::start();
     let a = cluster.node("a").await;
     // Make sure that a is clearly the older gateway.
-    wait_until(async || {
-        let metrics = String::from_utf8(
-            HttpRequest::new(a.address, "GET", "/metrics")
-                .send()
-                .await
-                .body,
-        )
-        .unwrap();
-        metrics.lines().find_map(|line| {
-            line.strip_prefix("oncewire_heartbeats_total ")?
-                .parse::<u64>()
-                .ok()
-        }) >= Some(3)
-    })
-    .await;
+    wait_until(async || a.heartbeats().await >= 3).await;
     let said = ["a gateway named a is running", "--node-name"];
     expect_output(&mut cluster.serve("a"), 2, &said).await;
     let mut ann = a.reliable("ann").await;

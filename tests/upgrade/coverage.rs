@@ -24,7 +24,7 @@ use crate::support::with_timeout;
 
 /// The kinds that neither store has.
 const ABSENT_KINDS: &[&str] = &[
-    // NATS deletes it after an hour by its own clock, and a gateway reads none from before its start.
+    // NATS deletes it after an hour by its own clock, and a gateway needs none from before its start.
     "Heartbeat",
     // Only a hub from before directory 13 and layout 9 gets it, and each story begins with an empty store.
     "Upgraded",

@@ -49,7 +49,6 @@ async fn leave_dead_letters(application: &Application) {
     }
 }
 
-/// Waits until a cluster allows version 2. Before that, it would ignore `latest` and the hidden role.
 async fn purge_first_dead_letter(application: &Application) {
     let dead = application.get(DEAD_LETTERS).await;
     let keys = json!({"keys": [dead["value"][0]["key"]]});

@@ -49,6 +49,13 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     if let Err(error) = routes::check_token(ctx, identity.user_id.as_ref(), &access_token) {
         return ctx.refuse_open(open_id, error);
     }
+    identity.is_hidden = roles
+        .iter()
+        .any(|role| role == SessionIdentity::HIDDEN_ROLE);
+    // An older gateway of the cluster would show the session.
+    if identity.is_hidden && !ctx.role.allows_second_version(ctx.state) {
+        return ctx.refuse_open(open_id, OpenError::Unavailable);
+    }
     let groups: BTreeSet<GroupName> = groups.into_iter().collect();
     if !is_within_group_limits(groups.iter(), ctx.config.groups_per_session_max) {
         return ctx.refuse_open(open_id, OpenError::TooManyGroups);
@@ -75,10 +82,6 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     };
     let ack_window_size = ctx.config.ack_window_ids;
     let retention_seconds = ctx.config.session_retention_seconds;
-    identity.is_hidden = roles
-        .iter()
-        .any(|role| role == SessionIdentity::HIDDEN_ROLE)
-        && ctx.role.allows_second_version(ctx.state);
     let roles = roles.into();
     let opened = Opened {
         identity,

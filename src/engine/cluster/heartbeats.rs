@@ -78,6 +78,7 @@ impl ClusterTask<'_> {
                 end => break end?,
             }
         };
+        self.read_earlier_heartbeats().await;
         tokio::select! {
             Err(fatal) = self.read_heartbeats(log.tail(end)) => Err(fatal),
             result = self.monitor_membership() => result,
@@ -85,6 +86,17 @@ impl ClusterTask<'_> {
             never = self.probe_peers() => Ok(never),
             never = self.discover_hubs() => Ok(never),
             never = self.restart_lost_hubs() => Ok(never),
+        }
+    }
+
+    /// Learns the other gateways' record versions now, because each may need seconds to send its next heartbeat.
+    async fn read_earlier_heartbeats(self) {
+        match self.node.cluster.recent_heartbeats().await {
+            Ok(recent) => {
+                let heartbeats = recent.into_iter().map(|(_, heartbeat)| heartbeat);
+                self.node.roster.lock().set_earlier_heartbeats(heartbeats);
+            }
+            Err(error) => tracing::debug!(%error, "the earlier heartbeats could not be read"),
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oncewire_core::cluster::HubFailureDetector;
 use oncewire_core::hub::{CommandError, HolderCounts, Hub, Input};
-use oncewire_core::log::{BootId, FIRST_RECORD_VERSION, NodeCheckpoint, Offset};
+use oncewire_core::log::{BootId, NodeCheckpoint, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::MembershipState;
@@ -36,14 +36,21 @@ struct Peers {
 }
 
 impl Engine {
+    /// Tells a hub the cluster's record version before the hub gets its first request, and spawns `watch_peers`.
+    pub(in crate::engine) async fn start_watching_peers(&self, name: HubName, hub: &HubHandle) {
+        let Some(node) = &self.0.node else { return };
+        let version = node.roster.lock().record_version();
+        hub.send(Input::SetClusterRecordVersion(version)).await;
+        tokio::spawn(self.clone().watch_peers(name, hub.clone(), version));
+    }
+
     /// After each round of liveness probes, tells a hub the cluster's record version, declares its failed peers gone,
     /// resigns if this gateway lags, and updates its cluster statistics. Runs until the hub's task ends.
-    pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
+    async fn watch_peers(self, name: HubName, hub: HubHandle, mut known_version: u8) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.fatal_errors.panic_guard();
         let mut detector = HubFailureDetector::default();
         let mut was_leader = false;
-        let mut known_version = FIRST_RECORD_VERSION;
         let mut probe_rounds = node.probe_rounds.subscribe();
         probe_rounds.mark_changed();
         while probe_rounds.changed().await.is_ok() {

@@ -43,6 +43,9 @@ pub(super) struct Roster {
     /// A clock that runs only while heartbeats arrive, in milliseconds. A gap between two heartbeats advances
     /// it by at most one heartbeat interval, so that entries don't expire during a NATS outage.
     listened_ms: u64,
+    /// The record version of each gateway that sent a heartbeat shortly before this one started, and none since.
+    /// `None` if those heartbeats could not be read.
+    earlier_versions: Option<BTreeMap<NodeName, u8>>,
 }
 
 #[derive(Debug, Default)]
@@ -68,6 +71,15 @@ impl RosterEntry {
 }
 
 impl Roster {
+    /// Notes the heartbeats from before this gateway's start, oldest first. Call it before `record_heartbeat`.
+    pub(super) fn set_earlier_heartbeats(&mut self, heartbeats: impl Iterator<Item = Heartbeat>) {
+        let mut versions = BTreeMap::new();
+        for heartbeat in heartbeats {
+            versions.insert(heartbeat.node, heartbeat.status.record_version);
+        }
+        self.earlier_versions = Some(versions);
+    }
+
     /// Records a heartbeat, and removes the gateways that have been silent for too long. `now` is from this
     /// gateway's clock, and `sent_at` from the sender's.
     pub(super) fn record_heartbeat(&mut self, now: Time, sent_at: Time, heartbeat: &Heartbeat) {
@@ -76,6 +88,9 @@ impl Roster {
         self.last_heartbeat_at = now;
         self.nodes
             .retain(|_, entry| self.listened_ms < entry.listened_ms + REMOVE_AFTER_MS);
+        if let Some(versions) = &mut self.earlier_versions {
+            versions.remove(&heartbeat.node);
+        }
         let entry = self.nodes.entry(heartbeat.node.clone()).or_default();
         entry.received_at = now;
         entry.listened_ms = self.listened_ms;
@@ -113,14 +128,18 @@ impl Roster {
     }
 
     /// Returns the highest record version that all gateways can read. A silent one counts until it is removed, so that it
-    /// can come back after a stall or a restart. Returns the first version until every running gateway has had
-    /// `REPORT_VALID_MS` to be heard.
+    /// can come back after a stall or a restart. Until every running gateway has had `REPORT_VALID_MS` to be heard,
+    /// the heartbeats from before this gateway's start count too.
     pub(super) fn record_version(&self) -> u8 {
-        if self.listened_ms <= REPORT_VALID_MS {
-            return FIRST_RECORD_VERSION;
+        let heard = self.nodes.values().map(|entry| entry.status.record_version);
+        let lowest = heard.min().unwrap_or(FIRST_RECORD_VERSION);
+        if self.listened_ms > REPORT_VALID_MS {
+            return lowest;
         }
-        let versions = self.nodes.values().map(|entry| entry.status.record_version);
-        versions.min().unwrap_or(FIRST_RECORD_VERSION)
+        match &self.earlier_versions {
+            Some(versions) => versions.values().copied().fold(lowest, u8::min),
+            None => FIRST_RECORD_VERSION,
+        }
     }
 
     /// Returns true if a gateway that is not silent serves more hubs than the named one.
@@ -211,21 +230,57 @@ mod tests {
         }
     }
 
+    fn heartbeat_with_version(name: &str, record_version: u8) -> Heartbeat {
+        Heartbeat {
+            node: NodeName::new(name).unwrap(),
+            number: 1,
+            status: NodeStatus {
+                record_version,
+                ..NodeStatus::default()
+            },
+        }
+    }
+
+    /// Returns the cluster's record version after a heartbeat.
+    fn hear_version(roster: &mut Roster, name: &str, record_version: u8, now: u64) -> u8 {
+        let heartbeat = heartbeat_with_version(name, record_version);
+        roster.record_heartbeat(Time(now), Time(now), &heartbeat);
+        roster.record_version()
+    }
+
+    fn roster_after(earlier: &[(&str, u8)]) -> Roster {
+        let mut roster = Roster::default();
+        let heartbeats = earlier.iter();
+        roster.set_earlier_heartbeats(
+            heartbeats.map(|(name, version)| heartbeat_with_version(name, *version)),
+        );
+        roster
+    }
+
+    #[test]
+    fn the_record_version_is_known_from_the_first_heartbeat_on() {
+        assert_eq!(hear_version(&mut roster_after(&[]), "a", 3, 0), 3);
+        let mut upgraded = roster_after(&[("b", 1), ("a", 1), ("b", 3)]);
+        assert_eq!(hear_version(&mut upgraded, "a", 3, 0), 3);
+        let mut mixed = roster_after(&[("a", 1), ("b", 2), ("c", 3)]);
+        assert_eq!(hear_version(&mut mixed, "a", 3, 0), 2);
+        assert_eq!(hear_version(&mut mixed, "b", 3, 0), 3);
+    }
+
+    #[test]
+    fn an_old_gateway_from_before_the_start_counts_until_it_has_had_time_to_be_heard() {
+        let mut roster = roster_after(&[("b", 2)]);
+        for now in (0..=REPORT_VALID_MS).step_by(HEARTBEAT_INTERVAL_MS as usize) {
+            assert_eq!(hear_version(&mut roster, "a", 3, now), 2);
+        }
+        let later = REPORT_VALID_MS + HEARTBEAT_INTERVAL_MS;
+        assert_eq!(hear_version(&mut roster, "a", 3, later), 3);
+    }
+
     #[test]
     fn an_old_gateway_holds_back_the_record_version_until_it_is_upgraded_or_removed() {
         let mut roster = Roster::default();
-        let mut hear = |name, record_version, now| {
-            let heartbeat = Heartbeat {
-                node: NodeName::new(name).unwrap(),
-                number: 1,
-                status: NodeStatus {
-                    record_version,
-                    ..NodeStatus::default()
-                },
-            };
-            roster.record_heartbeat(Time(now), Time(now), &heartbeat);
-            roster.record_version()
-        };
+        let mut hear = |name, version, now| hear_version(&mut roster, name, version, now);
         let step = HEARTBEAT_INTERVAL_MS as usize;
         for now in (0..=REPORT_VALID_MS).step_by(step) {
             assert_eq!(hear("a", 3, now), 1, "others may be unheard");

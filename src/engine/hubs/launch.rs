@@ -224,7 +224,7 @@ impl Engine {
         }
         let name = hub.name.clone();
         let handle = hub.into_handle(epoch).await?;
-        tokio::spawn(self.clone().watch_peers(name, handle.clone()));
+        self.start_watching_peers(name, &handle).await;
         tokio::spawn(self.clone().forward_isolation(handle.clone()));
         self.wait_for_absent_peers(&handle).await;
         Ok(handle)

@@ -8,7 +8,7 @@ use async_nats::{Client, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, StreamExt};
-use oncewire_core::log::{BootId, Offset};
+use oncewire_core::log::{Body, BootId, ClusterRecord, Heartbeat};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -19,7 +19,8 @@ use super::errors::transient;
 use super::layout::{LogLimit, StreamKind};
 use super::log::NatsLog;
 use super::losses::LossTracker;
-use super::records::record_batch::offset_of;
+use super::records::fetcher::Fetcher;
+use super::records::record_batch::RecordBatch;
 use super::{placement, validation};
 use crate::store::error::Result;
 use crate::store::{
@@ -31,6 +32,8 @@ use crate::store::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of heartbeats that count as recent. Twenty gateways write so many in about ten seconds.
 const RECENT_HEARTBEATS: u64 = 200;
+/// The size of one read of recent heartbeats, in bytes. That usually covers all of them.
+const RECENT_BYTES_MAX: usize = 128 << 10;
 /// The number of streams that a report queries concurrently.
 const REPORT_CONCURRENCY: usize = 32;
 
@@ -155,9 +158,8 @@ impl Cluster for NatsCluster {
         send_probe(&self.connection, Some(boot))
     }
 
-    fn recent_offset(&self) -> Offset {
-        let last_sequence = self.heartbeats.fetcher.state.lock().last_sequence;
-        offset_of(last_sequence.saturating_sub(RECENT_HEARTBEATS))
+    fn recent_heartbeats(&self) -> BoxFuture<'static, Result<Vec<(BootId, Heartbeat)>>> {
+        read_recent_heartbeats(Arc::clone(&self.heartbeats.fetcher)).boxed()
     }
 
     fn clock_skew_ms(&self) -> Option<i64> {
@@ -183,6 +185,28 @@ impl Cluster for NatsCluster {
         }
         .boxed()
     }
+}
+
+/// Reads the stream directly. A tail would report an old rollback again, and so take every hub out of service.
+async fn read_recent_heartbeats(fetcher: Arc<Fetcher>) -> Result<Vec<(BootId, Heartbeat)>> {
+    let (first, last) = {
+        let state = fetcher.state.lock();
+        (state.first_sequence, state.last_sequence)
+    };
+    let mut next = first.max(last.saturating_sub(RECENT_HEARTBEATS) + 1);
+    let mut heartbeats = Vec::new();
+    while next <= last {
+        for message in fetcher.source.read(next, last, RECENT_BYTES_MAX).await? {
+            next = message.sequence + 1;
+            let batch = RecordBatch::decode(&fetcher.source.stream.name, &message)?;
+            for record in batch.records.iter() {
+                if let Body::Cluster(ClusterRecord::Heartbeat(heartbeat)) = &record.body {
+                    heartbeats.push((record.key.append.boot, Heartbeat::clone(heartbeat)));
+                }
+            }
+        }
+    }
+    Ok(heartbeats)
 }
 
 /// Builds the status report from the server settings, the free space and the state of every stream of this

@@ -85,7 +85,7 @@ impl Role {
         in_hub.min(self.cluster_record_version)
     }
 
-    /// Returns true if this boot may propose records of [`SECOND_VERSION`]. Until then, it does without their features.
+    /// Returns true if this boot may propose records of [`SECOND_VERSION`].
     pub fn allows_second_version(&self, state: &HubState) -> bool {
         self.record_version(state) >= SECOND_VERSION
     }

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{AWAY_AFTER_MS, Action, CommandError, HubConfig, NewSession, OpenError};
-use crate::log::{Audience, FailureCertainty, PresenceRule, Rules, Selection};
+use crate::hub::{AWAY_AFTER_MS, Action, CommandError, HubConfig, Input, NewSession, OpenError};
+use crate::log::{Audience, FailureCertainty, PresenceRule, RECORD_VERSION, Rules, Selection};
 use crate::session::Principal;
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
 use crate::wire::{StreamAction, StreamId, StreamOptions, Subprotocol, Upstream};
@@ -557,6 +557,19 @@ fn a_client_cannot_forge_presence_messages() {
     );
     world.send_from_app(to_group("g!presence"), "from the application");
     assert_eq!(world.read_frames(&watcher), ["2 from the application"]);
+}
+
+#[test]
+fn a_hidden_session_is_refused_while_a_gateway_would_show_it() {
+    let hidden = || new_session_with_roles("hidden", &["oncewire.hidden"]);
+    let mut cluster = Cluster::new(2);
+    let open = cluster[A].request_open(hidden());
+    cluster.commit_all();
+    let refusal = cluster[A].open_results.remove(&open).unwrap().err();
+    assert_eq!(refusal, Some(OpenError::Unavailable));
+
+    cluster[A].handle(Input::SetClusterRecordVersion(RECORD_VERSION));
+    cluster.open_with(A, hidden());
 }
 
 #[test]

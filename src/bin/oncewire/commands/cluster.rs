@@ -70,26 +70,25 @@ async fn fetch_status(config: &Config) -> anyhow::Result<(GatewayStatuses, Clust
 async fn collect_heartbeats(cluster: &dyn Cluster) -> Result<GatewayStatuses, StoreError> {
     let log = cluster.log();
     let end = log.fetch_end().await?;
-    let from = cluster.recent_offset().max(log.bounds().await?.first);
     let mut tail = log
-        .tail(from)
+        .tail(end)
         .take_until(Box::pin(tokio::time::sleep(COLLECT_DURATION)));
-    let mut latest = BTreeMap::new();
+    let mut earlier = BTreeMap::new();
+    for (boot, heartbeat) in cluster.recent_heartbeats().await? {
+        earlier.insert(heartbeat.node, (boot, heartbeat.status));
+    }
+    let mut gateways = GatewayStatuses::new();
     while let Some(batch) = tail.next().await {
-        for (offset, record) in batch? {
+        for (_, record) in batch? {
             if let Body::Cluster(ClusterRecord::Heartbeat(heartbeat)) = &record.body {
-                let status = heartbeat.status.clone();
-                latest.insert(
-                    heartbeat.node.clone(),
-                    (offset, record.key.append.boot, status),
-                );
+                earlier.remove(&heartbeat.node);
+                gateways.insert(heartbeat.node.clone(), heartbeat.status.clone());
             }
         }
     }
-    let mut gateways = GatewayStatuses::new();
-    for (name, (offset, boot, status)) in latest {
+    for (name, (boot, status)) in earlier {
         let is_behind = status.lag_ms > LAG_MS_MAX;
-        if offset >= end || (is_behind && cluster.probe(boot).await != ProbeResult::NoResponders) {
+        if is_behind && cluster.probe(boot).await != ProbeResult::NoResponders {
             gateways.insert(name, status);
         }
     }
