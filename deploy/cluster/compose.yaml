@@ -8,7 +8,7 @@
 name: oncewire-cluster
 
 x-nats: &nats
-  image: nats:2.15.1-alpine
+  image: nats:2.15.4-alpine
   restart: unless-stopped
   configs: [nats.conf]
   healthcheck:

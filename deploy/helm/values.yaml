@@ -10,7 +10,8 @@ publicUrl: ""
 # All its entries appear in /run/secrets/oncewire.
 secretName: oncewire
 
-# With NATS servers, the gateways form a cluster and need no volume. Without them there is one gateway.
+# With NATS servers, of version 2.15.4 or later, the gateways form a cluster and need no volume.
+# Without them there is one gateway.
 nats:
   urls: []
   # The prefix of the streams and subjects. Empty means ow.

@@ -10,7 +10,7 @@ use oncewire_core::hub::CheckpointConfig;
 use oncewire_core::log::{Audience, BootId, HealthStatus, RECORD_VERSION, Selection};
 use oncewire_harness::nats::Nats;
 use oncewire_protocol::wire::{HubName, UserId};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::nodes::*;
 use crate::support::*;
@@ -63,20 +63,47 @@ async fn unsafely_configured_nats_servers_are_refused_with_advice() {
     }
 }
 
+/// Serves the monitoring page of a NATS server of this version, and returns its URL.
+async fn monitor_of_version(version: &str) -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let page = json!({
+        "server_name": "other",
+        "version": version,
+        "max_payload": 8388608,
+        "jetstream": {"config": {"sync_always": true}},
+    });
+    let monitor = async move || page.to_string();
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(monitor)).into_future());
+    url
+}
+
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn a_server_that_is_too_old_is_refused() {
     let cluster = Cluster::start();
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let monitor = async || r#"{"server_name": "old", "version": "2.9.10", "max_payload": 8388608}"#;
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(monitor)).into_future());
+    let url = monitor_of_version("2.9.10").await;
     expect_output(
         cluster.serve("a").args(["--nats-monitor-url", &url]),
         2,
-        &["upgrade it to 2.15"],
+        &["upgrade it to 2.15.4"],
     )
     .await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_server_that_does_not_sync_its_directories_causes_a_warning() {
+    let cluster = Cluster::start();
+    for (version, is_warned) in [("2.15.3", true), ("2.15.4", false), ("2.16.0", false)] {
+        let url = monitor_of_version(version).await;
+        let a = Node::start(cluster.serve("a").args(["--nats-monitor-url", &url])).await;
+        a.wait_for_log("joined the cluster").await;
+        let log = a.log();
+        let warning = format!("NATS server other has version {version}, which can lose");
+        assert_eq!(log.contains(&warning), is_warned, "{log}");
+        a.stop().await;
+    }
 }
 
 #[tokio::test]

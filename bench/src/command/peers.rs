@@ -16,7 +16,7 @@ use crate::report;
 
 /// Compare the gateway with uWebSockets, Centrifugo, NATS and Socket.IO.
 ///
-/// Installs pinned versions of them, which needs npm, Go and Python. Each round runs every scenario on every
+/// Installs pinned versions of them, which needs npm and Go. Each round runs every scenario on every
 /// server, and takes about six minutes. The tables go to standard error as Markdown, and the raw results to
 /// standard output. peers.json in --directory has them too, with those of --other-gateway.
 /// If a server fails, the run goes on, and exits with an error at the end. If you stop it, the same command with

@@ -219,11 +219,8 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
         StoreErrorCause::Unreachable(detail) => detail,
         other => other.to_string(),
     };
-    let problems = validation::find_problems(&connection)
-        .await
-        .into_iter()
-        .map(describe)
-        .collect();
+    let survey = validation::survey(&connection).await;
+    let problems = survey.problems.into_iter().map(describe).collect();
     connection.space.measure_all().await;
     let full_reason = connection
         .space

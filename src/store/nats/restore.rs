@@ -109,7 +109,7 @@ impl NatsStore {
     /// # Errors
     /// `Misconfigured` if a server is too old, does not sync, or has too low a `max_payload`.
     pub async fn check_servers(&self) -> Result<()> {
-        let problems = validation::find_problems(&self.connection).await;
+        let problems = validation::survey(&self.connection).await.problems;
         let problem = problems.into_iter().find(|problem| !problem.is_transient());
         problem.map_or(Ok(()), Err)
     }

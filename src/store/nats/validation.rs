@@ -1,6 +1,8 @@
 //! Checks that the NATS servers' configuration supports the gateway's guarantees. Each error names the
 //! setting to change.
 
+use std::collections::BTreeMap;
+
 use futures_util::future::join_all;
 
 use super::client::connection::Connection;
@@ -9,17 +11,28 @@ use super::settings::{NatsSettings, RECORD_OVERHEAD_BYTES};
 use crate::store::StoreError;
 use crate::store::error::Result;
 
-/// The minimum NATS server version (major, minor). Earlier versions are too slow with replicated streams that
-/// sync every write.
-pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
+/// The minimum NATS server version. Earlier ones don't sync the directory of a new file, so a power failure can lose
+/// that file. A gateway warns of them.
+pub const NATS_VERSION_MIN: &str = "2.15.4";
+/// A gateway refuses versions before this one. They are too slow with replicated streams that sync every write.
+const USABLE_VERSION_MIN: &str = "2.15";
+
+/// What [`survey`] has learned about the servers.
+pub struct Survey {
+    /// A monitoring port that does not respond is a transient problem, and a wrong setting a permanent one.
+    pub problems: Vec<StoreError>,
+    /// The servers' versions, by their names.
+    versions: BTreeMap<String, String>,
+}
 
 /// Checks the servers at startup. Some settings are visible only at a server's HTTP monitoring URL.
 ///
 /// Fails if a server is misconfigured, or if monitoring URLs are configured and none responds. Otherwise logs
-/// a warning for each monitoring URL that does not respond, or one warning if none is configured.
+/// a warning for each monitoring URL that does not respond, or one warning if none is configured. Also warns of
+/// each server that is older than `NATS_VERSION_MIN`.
 pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
-    let problems = find_problems(connection).await;
+    let Survey { problems, versions } = survey(connection).await;
     if let Some(problem) = problems.iter().find(|problem| !problem.is_transient()) {
         return Err(problem.clone());
     }
@@ -31,6 +44,14 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
     for error in &problems {
         tracing::warn!(%error, "the settings of a NATS server were not checked");
     }
+    for (name, version) in versions {
+        if is_older(&version, NATS_VERSION_MIN) {
+            tracing::warn!(
+                "NATS server {name} has version {version}, which can lose acknowledged messages in a power failure: \
+                 upgrade it to {NATS_VERSION_MIN} or later"
+            );
+        }
+    }
     if monitor_count == 0 {
         tracing::warn!(
             "NATS must run with `sync_interval: always` and must never reach its max_file_store; set \
@@ -40,9 +61,8 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// Returns the problems of the connected server and of all servers with a configured monitoring URL. A
-/// monitoring port that does not respond is a transient problem, and a wrong setting a permanent one.
-pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
+/// Checks the connected server, and all servers with a configured monitoring URL.
+pub async fn survey(connection: &Connection) -> Survey {
     let settings = &connection.settings;
     let server = connection.client.server_info();
     let monitored_results = join_all(
@@ -66,8 +86,23 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     if !is_reported && let Err(problem) = connected_result {
         problems.push(problem);
     }
-    problems.extend(monitored_results.into_iter().filter_map(Result::err));
-    problems
+    let mut versions = BTreeMap::from([(server.server_name, server.version)]);
+    for result in monitored_results {
+        match result {
+            Ok((name, version)) => versions.extend([(name, version)]),
+            Err(problem) => problems.push(problem),
+        }
+    }
+    Survey { problems, versions }
+}
+
+/// Compares versions such as `2.15.4`. A release candidate is older than its release.
+fn is_older(version: &str, other: &str) -> bool {
+    let numbers = |text: &str| -> Vec<u32> {
+        let parts = text.split('.');
+        parts.map_while(|number| number.parse().ok()).collect()
+    };
+    numbers(version) < numbers(other)
 }
 
 /// Checks that the largest record fits the connection's `max_payload`, which may be set for the NATS server,
@@ -93,14 +128,9 @@ pub fn check_server(
     version: &str,
     max_payload: usize,
 ) -> Result<()> {
-    if version
-        .split('.')
-        .map_while(|number| number.parse::<u32>().ok())
-        .lt(NATS_VERSION_MIN)
-    {
-        let [major, minor] = NATS_VERSION_MIN;
+    if is_older(version, USABLE_VERSION_MIN) {
         return Err(misconfigured(format!(
-            "NATS server {name} has version {version}: upgrade it to {major}.{minor} or later"
+            "NATS server {name} has version {version}: upgrade it to {NATS_VERSION_MIN} or later"
         )));
     }
     let required_bytes = settings.max_payload_min();
@@ -113,8 +143,9 @@ pub fn check_server(
     Ok(())
 }
 
-/// Checks a server through its monitoring port, which also shows whether it syncs every write.
-async fn check_monitored_server(connection: &Connection, url: &str) -> Result<()> {
+/// Checks a server through its monitoring port, which also shows whether it syncs every write. Returns the server's
+/// name and version.
+async fn check_monitored_server(connection: &Connection, url: &str) -> Result<(String, String)> {
     const ADVICE: &str = "start that server, or correct nats_monitor_urls";
     let no_response_error = || {
         transient(format!(
@@ -145,5 +176,5 @@ async fn check_monitored_server(connection: &Connection, url: &str) -> Result<()
              jetstream block"
         )));
     }
-    Ok(())
+    Ok((name.to_owned(), version.to_owned()))
 }

@@ -13,7 +13,7 @@ import { Daemon, ownAddress, run, temporaryFolder } from "./programs.js";
 
 export const NATS_SERVER =
   process.env.ONCEWIRE_NATS_SERVER ??
-  repositoryFile("tests/tools/nats/.venv/bin/nats-server");
+  repositoryFile("tests/tools/nats/bin/nats-server");
 
 /** The status of a GET, or undefined if nobody answers. */
 export async function statusOf(url) {

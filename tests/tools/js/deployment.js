@@ -15,7 +15,7 @@ import { until } from "./waiting.js";
 
 const NATS_SERVER =
   process.env.ONCEWIRE_NATS_SERVER ??
-  repositoryFile("tests/tools/nats/.venv/bin/nats-server");
+  repositoryFile("tests/tools/nats/bin/nats-server");
 
 /** `ONCEWIRE_FULL_SIZE=1` selects the sizes that take minutes. */
 export const IS_FULL_SIZE = Boolean(process.env.ONCEWIRE_FULL_SIZE);

@@ -48,13 +48,12 @@ pub static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     } else {
         "release"
     };
-    let [major, minor] = NATS_VERSION_MIN;
     format!(
         "{version}\n\
          build:          {ARCH}-{OS}, {profile}{commit}\n\
          stored formats: data directory {DIRECTORY_VERSION}, NATS layout {NATS_LAYOUT_VERSION}, \
          records {RECORD_VERSION}, checkpoints {CHECKPOINT_VERSION}\n\
          REST API:       {API_SUPPORTED_VERSIONS}\n\
-         NATS server:    {major}.{minor} or later, for a cluster"
+         NATS server:    {NATS_VERSION_MIN} or later, for a cluster"
     )
 });

@@ -195,7 +195,7 @@ impl Nats {
     /// The program can't be started.
     pub fn restart(&mut self, index: usize) -> io::Result<()> {
         self.kill(index);
-        let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/../nats/.venv/bin/nats-server");
+        let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/../nats/bin/nats-server");
         let program = std::env::var_os("ONCEWIRE_NATS_SERVER").unwrap_or(installed.into());
         let log = File::options()
             .create(true)
