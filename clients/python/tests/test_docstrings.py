@@ -15,7 +15,7 @@ from support import PACKAGE, REPOSITORY
 EXAMPLE_COLUMNS_MAX = 80
 EXPORTS = {name: getattr(oncewire_client, name) for name in oncewire_client.__all__}
 CLASSES = [export for export in EXPORTS.values() if inspect.isclass(export)]
-# `tests/run` has just filled this cache, which saves several seconds.
+# The step `lint` fills this cache, which saves several seconds.
 MYPY_CACHE = REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target") / "mypy"
 
 # An example is the body of one of these functions. So mypy rejects an `await` in the

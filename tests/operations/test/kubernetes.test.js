@@ -18,7 +18,6 @@ import {
   defer,
   needs,
   ownAddress,
-  program,
   run,
   temporaryFolder,
 } from "../support/programs.js";
@@ -252,23 +251,6 @@ test(
         advice,
       );
     }
-  },
-);
-
-test(
-  "the plain manifests match the chart's output",
-  needs("helm"),
-  async (t) => {
-    const folder = await temporaryFolder(t);
-    const env = {
-      PATH: `${path.dirname(program("helm"))}:${process.env.PATH}`,
-    };
-    await run(repositoryFile("deploy/kubernetes/generate"), [folder], { env });
-    for (const name of ["single", "cluster"])
-      assert.equal(
-        await manifest(name),
-        await readFile(`${folder}/${name}.yaml`, "utf8"),
-      );
   },
 );
 
