@@ -11,6 +11,9 @@ import { PATIENCE_MS, until } from "./js/waiting.js";
 const SCRIPT = fs.readFileSync(repositoryFile("tests/run"), "utf8");
 const STEPS = [...SCRIPT.matchAll(/^step_(\w+)\(\)/gm)].map(([, name]) => name);
 const COMPILERS = ["install", "build", "simulation", "clippy", "rustdoc"];
+/** A step is a grandchild of its worker. */
+const KILL_WORKER = `self=$BASHPID
+  kill -KILL $(ps -o ppid= -p $(ps -o ppid= -p $self))`;
 
 /** Returns shell code that waits until a file exists. */
 function waitFor(file) {
@@ -30,6 +33,7 @@ function run(t, args, bodies = {}) {
   );
   const script = SCRIPT.replace("\n# Running\n", () => `${stubs.join("\n")}\n`);
   fs.mkdirSync(`${folder}/tests`);
+  fs.writeFileSync(`${folder}/journal`, "");
   fs.writeFileSync(`${folder}/tests/run`, script, { mode: 0o755 });
   const { status, stdout, stderr } = spawnSync(`${folder}/tests/run`, args, {
     encoding: "utf8",
@@ -92,10 +96,22 @@ test("a failed test of a gateway fails the run, but lets the others finish", (t)
   assert.ok(journal.includes("instructions ends"), output);
 });
 
-test("a step that is killed with its worker fails the run", (t) => {
-  const { status, output } = run(t, ["--all"], { unit: "kill -KILL 0" });
+for (const [step, args] of [
+  ["unit", ["--all"]],
+  ["install", ["--all"]],
+  ["install", ["--all", "--prepare"]],
+]) {
+  test(`${args.join(" ")} fails if the worker of ${step} is killed`, (t) => {
+    const { status, output } = run(t, args, { [step]: KILL_WORKER });
+    assert.equal(status, 1, output);
+    assert.match(output, new RegExp(`^${step} +FAILED without a result`, "m"));
+  });
+}
+
+test("a step that is spelled like its function is refused", (t) => {
+  const { status, output } = run(t, ["--only", "sdk_js"]);
   assert.equal(status, 1, output);
-  assert.match(output, /^unit +FAILED without a result/m);
+  assert.match(output, /unknown step sdk_js/);
 });
 
 test("every step belongs to a stage, and runs once", (t) => {
