@@ -24,11 +24,13 @@ fn generated_wire_messages_are_current() {
     let generated = fs::read_to_string(out.join(format!("{package}.rs"))).unwrap();
     fs::remove_dir_all(out).unwrap();
     let committed = protocol.join("src/wire/protobuf/generated.rs");
-    if std::env::var_os("REGENERATE").is_some() {
-        fs::write(&committed, &generated).unwrap();
+    // Writing the same text would make Cargo compile every crate again.
+    if fs::read_to_string(&committed).unwrap() == generated {
+        return;
     }
     assert!(
-        fs::read_to_string(committed).unwrap() == generated,
+        std::env::var_os("REGENERATE").is_some(),
         "run this test with REGENERATE=1"
     );
+    fs::write(committed, generated).unwrap();
 }
