@@ -534,6 +534,17 @@ async fn restart_server(nats: &mut Nats, index: usize, meanwhile: impl FnOnce(&m
     .await;
 }
 
+/// Stands in for the manual's wait of five minutes. A server that stops compacts its replication logs at once, but only
+/// as a best effort, so this restarts it until they have no erased content.
+async fn compact_replication_logs(nats: &mut Nats, index: usize) {
+    let logs = nats.data_directory(index).join("jetstream/$SYS/_js_");
+    wait_until(async || {
+        restart_server(nats, index, |_| ()).await;
+        markers(&files_in(&logs), "GONE").is_empty()
+    })
+    .await;
+}
+
 fn is_replicated(stream: &Value) -> bool {
     let Some(followers) = stream["cluster"]["replicas"].as_array() else {
         return false;
@@ -559,9 +570,8 @@ async fn erased_content_leaves_the_files_of_nats_servers_that_are_rebuilt_in_tur
     site.gateways.clear();
 
     let nats = site.nats.as_mut().unwrap();
-    // A server that stops takes a snapshot of its replication logs, which otherwise takes up to three minutes.
     for index in 0..3 {
-        restart_server(nats, index, |_| ()).await;
+        compact_replication_logs(nats, index).await;
     }
     let files = files_in(&nats.data_directory(0));
     for kind in ["page", "checkpoint", "log"] {
