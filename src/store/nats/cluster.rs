@@ -159,7 +159,13 @@ impl Cluster for NatsCluster {
     }
 
     fn recent_heartbeats(&self) -> BoxFuture<'static, Result<Vec<(BootId, Heartbeat)>>> {
-        read_recent_heartbeats(Arc::clone(&self.heartbeats.fetcher)).boxed()
+        let connection = Arc::clone(&self.connection);
+        let fetcher = Arc::clone(&self.heartbeats.fetcher);
+        async move {
+            let read = || read_recent_heartbeats(&fetcher);
+            connection.with_retries(read).await
+        }
+        .boxed()
     }
 
     fn clock_skew_ms(&self) -> Option<i64> {
@@ -188,7 +194,7 @@ impl Cluster for NatsCluster {
 }
 
 /// Reads the stream directly. A tail would report an old rollback again, and so take every hub out of service.
-async fn read_recent_heartbeats(fetcher: Arc<Fetcher>) -> Result<Vec<(BootId, Heartbeat)>> {
+async fn read_recent_heartbeats(fetcher: &Fetcher) -> Result<Vec<(BootId, Heartbeat)>> {
     let (first, last) = {
         let state = fetcher.state.lock();
         (state.first_sequence, state.last_sequence)
