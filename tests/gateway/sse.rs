@@ -132,6 +132,22 @@ async fn a_reader_gets_only_its_group_with_each_message_on_one_line() {
 }
 
 #[tokio::test]
+async fn the_head_of_a_response_arrives_together_with_its_first_id() {
+    let gateway = start(|_| {}).await;
+    let host = gateway.address();
+    let path = path(&gateway, "room", "");
+    let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n");
+    for _ in 0..200 {
+        let mut stream = TcpStream::connect(host).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut buffer = [0; 4096];
+        let length = with_timeout(stream.read(&mut buffer)).await.unwrap();
+        let first_read = String::from_utf8_lossy(&buffer[..length]);
+        assert!(first_read.contains("\nid: "), "{first_read}");
+    }
+}
+
+#[tokio::test]
 async fn the_last_event_id_continues_within_a_transaction_and_beyond_one_rewind() {
     let gateway = start(|_| {}).await;
     publish_numbers(&gateway, "room", 0..4).await;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::stream::{self, StreamExt as _};
 use oncewire_core::driver::socket::CLOSE_WAIT_MS;
 use oncewire_core::hub::{Attachment, ReaderStart};
 use oncewire_core::log::{LogEpoch, MessageRef, Position, Rewind};
@@ -48,6 +48,9 @@ pub struct EventWriter {
 impl EventWriter {
     /// Spawns the task, which holds `slot`, and returns the body that it writes. The session ends with the body.
     pub fn spawn(self, slot: SocketSlot, tasks: &TaskTracker) -> Body {
+        // hyper writes the head together with a chunk that is ready at once. A browser that lost its connection between the
+        // two would report `open`, and then reconnect without an id.
+        let first = stream::iter([Ok(first_event(self.start))]);
         let (chunks, mut receiver) = mpsc::channel(1);
         let output = Output {
             chunks,
@@ -57,10 +60,11 @@ impl EventWriter {
             let task = tasks.spawn(self.run(output, slot)).abort_handle();
             move || task.abort()
         });
-        Body::from_stream(stream::poll_fn(move |context| {
+        let later = stream::poll_fn(move |context| {
             let chunk = receiver.poll_recv(context);
             chunk.map(|chunk| chunk.flatten().map(Ok::<Bytes, Infallible>))
-        }))
+        });
+        Body::from_stream(first.chain(later))
     }
 
     async fn run(self, output: Output, _slot: SocketSlot) {
@@ -79,9 +83,6 @@ impl EventWriter {
 
     /// Writes events until the reader has gone or the session closes its socket.
     async fn write(&self, chunks: &mpsc::Sender<Option<Bytes>>) -> SocketEnd {
-        if chunks.send(Some(first_event(self.start))).await.is_err() {
-            return SocketEnd::Lost;
-        }
         let mut progress = Progress::default();
         // hyper would queue several chunks for a reader that has stopped.
         let turns = Arc::new(Semaphore::new(1));
