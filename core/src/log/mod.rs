@@ -44,17 +44,17 @@ mod tests;
 pub use checkpoint::{
     AccessListCheckpoint, AckRange, AppliedAppends, AwaitedHandoff, BacklogCheckpoint,
     CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey, ChunkCheckpoint,
-    DeathCause, DefinitionsCheckpoint, DeliveryCounts, EarlierRetention, ExecutedIds, HeldPage,
-    HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Lease, LogSpan, Mark,
-    MessageCheckpoint, MessageRef, NodeCheckpoint, OffsetRange, OlderAcks, OpenMessage,
-    OrderCheckpoint, PartialSendsCheckpoint, PublishCounts, REQUESTS_PER_PAGE,
-    REVOCATIONS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RemovalNotice,
-    Removals, RequestKind, RequestPage, RequestRange, RequestsCheckpoint, Resignation,
-    RetainedLogCheckpoint, RevocationsCheckpoint, RulesCheckpoint, SequenceIdGenerator,
-    SessionCheckpoint, Start, StoredLatest, StoredRun, SubscriptionCheckpoint, SubscriptionCounts,
-    SubscriptionDefinition, SubscriptionsCheckpoint, TokenCheckpoint, TombstoneCheckpoint, Worker,
-    chunk_of, decode_history_page, decode_requests, decode_revocations, encode_history_page,
-    encode_requests, encode_revocations,
+    DeathCause, DefinitionsCheckpoint, DeliveryCounts, EarlierRetention, ExecutedIds,
+    ForgottenGroupsCheckpoint, HashList, HeldPage, HistoryCheckpoint, HistoryItem, HistoryMessage,
+    HubCheckpoint, Lease, LogSpan, Mark, MembershipNotice, MessageCheckpoint, MessageRef,
+    NodeCheckpoint, OffsetRange, OlderAcks, OpenMessage, OrderCheckpoint, PartialSendsCheckpoint,
+    PublishCounts, REQUESTS_PER_PAGE, REVOCATIONS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint,
+    RememberedRequest, Removals, RequestKind, RequestPage, RequestRange, RequestsCheckpoint,
+    Resignation, RetainedLogCheckpoint, RevocationsCheckpoint, RulesCheckpoint,
+    SequenceIdGenerator, SessionCheckpoint, Start, StoredLatest, StoredRun, SubscriptionCheckpoint,
+    SubscriptionCounts, SubscriptionDefinition, SubscriptionsCheckpoint, TokenCheckpoint,
+    TombstoneCheckpoint, Worker, chunk_of, decode_history_page, decode_requests,
+    decode_revocations, encode_history_page, encode_requests, encode_revocations,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::{ClockOffset, HubTime};

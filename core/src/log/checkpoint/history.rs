@@ -129,8 +129,7 @@ impl HistoryItem {
 /// The state of a hub's history, apart from the items of its pages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HistoryCheckpoint {
-    /// The mark that is assumed as that of the last pruned message for every group without a history buffer.
-    /// Messages of such a group up to this mark may have been pruned.
+    /// No group without a history buffer has pruned a message after this mark. `forgotten` is more exact.
     #[n(0)]
     pub default_pruned_mark: Mark,
     /// The mark of the last message published in the hub, whether or not a history buffer has kept it.
@@ -157,6 +156,31 @@ pub struct HistoryCheckpoint {
     /// The hub's time of the message at `evicted_through`. `None` if that is 0, or if an older build wrote this.
     #[n(7)]
     pub evicted_time: Option<Time>,
+    /// Which groups `default_pruned_mark` is about. `None` if it may be about any, as after an older build has written this.
+    #[n(8)]
+    pub forgotten: Option<ForgottenGroupsCheckpoint>,
+}
+
+/// The groups whose empty buffers were dropped.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct ForgottenGroupsCheckpoint {
+    /// The lists of their hashes, oldest first.
+    #[n(0)]
+    pub lists: Vec<HashList>,
+    /// A group that is in no list may have pruned messages up to this mark.
+    #[n(1)]
+    pub unlisted: Mark,
+}
+
+/// Groups that were forgotten one after another.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct HashList {
+    /// The low 32 bits of the XXH3 hashes of their names, sorted.
+    #[cbor(n(0), with = "cbor::shared")]
+    pub hashes: Arc<Vec<u32>>,
+    /// The last message that any of them has pruned.
+    #[n(1)]
+    pub mark: Mark,
 }
 
 /// The last send with a filter or exclusions to each group that has history.

@@ -11,7 +11,8 @@
 //! While the hub's history is above its limit on bytes, or that of a `HistoryCut` record, `usage` chooses the group to prune.
 //!
 //! A buffer whose messages have all been pruned stays as an empty buffer, which holds only the mark of its
-//! last message. A rewind needs that mark to tell whether it has missed messages.
+//! last message. A rewind needs that mark to tell whether it has missed messages. The oldest empty buffers move on
+//! to `forgotten`.
 
 use std::collections::{BTreeMap, BTreeSet, vec_deque};
 use std::hash::{Hash, Hasher};
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::buffer::{Buffer, BufferEntry, is_of_stream_before};
+use super::forgotten::ForgottenGroups;
 use super::pages::{BufferPage, Pages};
 use super::partial_sends::PartialSends;
 use super::usage::Usage;
@@ -63,9 +65,7 @@ pub struct History {
     empty_bytes: usize,
     pages: Pages,
     usage: Usage,
-    /// Stands in for the last pruned message of every group that has no buffer, not even an empty one. Such a
-    /// group may have had an empty buffer that was forgotten.
-    default_pruned_mark: Mark,
+    forgotten: ForgottenGroups,
     /// See [`HistoryCheckpoint::kept_after`].
     kept_after: BTreeMap<String, Mark>,
     /// See [`HistoryCheckpoint::holes`].
@@ -156,7 +156,6 @@ impl History {
         rules: &HubRules,
     ) -> Option<Self> {
         let HistoryCheckpoint {
-            default_pruned_mark,
             last_message,
             evicted_through,
             ..
@@ -164,7 +163,7 @@ impl History {
         // Older builds store no time, so any message may have been evicted.
         let assumed_time = (evicted_through > Offset(0)).then_some(last_message.time);
         let mut history = Self {
-            default_pruned_mark,
+            forgotten: ForgottenGroups::restore(stored),
             last_message,
             evicted_through,
             evicted_time: stored.evicted_time.or(assumed_time),
@@ -203,13 +202,13 @@ impl History {
     /// Returns the state in checkpoint form, without the items of the pages.
     pub fn to_checkpoint(&self) -> HistoryCheckpoint {
         let Self {
-            default_pruned_mark,
             last_message,
             evicted_through,
             ..
         } = *self;
         HistoryCheckpoint {
-            default_pruned_mark,
+            default_pruned_mark: self.forgotten.last_mark(),
+            forgotten: self.forgotten.to_checkpoint(),
             last_message,
             evicted_through,
             evicted_time: self.evicted_time,
@@ -266,7 +265,8 @@ impl History {
     /// Returns the approximate memory of all buffers, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let buffer_bytes = self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES;
-        self.usage.bytes + buffer_bytes + self.partial_sends.memory_bytes()
+        let hash_bytes = self.partial_sends.memory_bytes() + self.forgotten.memory_bytes();
+        self.usage.bytes + buffer_bytes + hash_bytes
     }
 
     /// Iterates over the groups that have messages, in the order of their names from `from` on, with their counts.
@@ -334,7 +334,7 @@ impl History {
             }
         } else {
             let empty = self.empty.get(group);
-            view.pruned = empty.map_or_else(|| self.unknown_mark(rule), |(_, mark)| *mark);
+            view.pruned = empty.map_or_else(|| self.unknown_mark(group, rule), |(_, mark)| *mark);
         }
         // A mark doesn't say why its message is missing, and may stand for many groups. So for the rule's time after
         // any eviction in the hub, each missing message that the rule would still keep counts as evicted.
@@ -358,8 +358,8 @@ impl History {
     }
 
     /// Returns the mark up to which a group that has no buffer, not even an empty one, may have had messages.
-    fn unknown_mark(&self, rule: &HistoryRule) -> Mark {
-        self.default_pruned_mark.max(self.kept_after(rule))
+    fn unknown_mark(&self, group: &GroupName, rule: &HistoryRule) -> Mark {
+        self.forgotten.mark_of(group).max(self.kept_after(rule))
     }
 
     /// Keeps the messages of a record that takes effect, for the groups that have a history rule. `mark` has
@@ -438,7 +438,8 @@ impl History {
         }
         let Some(buffer) = buffer else {
             let empty = self.remove_empty(group);
-            message.previous = empty.unwrap_or_else(|| self.unknown_mark(rule));
+            message.previous = empty.unwrap_or_else(|| self.unknown_mark(group, rule));
+            self.steps_used += self.forgotten.steps();
             let (entry, bytes) = push_to_pages(&mut self.pages, message);
             self.index_message(group, entry, bytes, rule);
             if rule.messages_max == 0 {
@@ -544,6 +545,7 @@ impl History {
     pub fn limit_for(&self, target_bytes: usize) -> Option<u64> {
         let memory_bytes = self.memory_bytes();
         let larger_part = self.usage.bytes.max(self.empty_bytes);
+        let larger_part = larger_part.max(self.forgotten.memory_bytes());
         let is_needed = memory_bytes > target_bytes && larger_part > 0;
         is_needed
             .then(|| (larger_part as u128 * target_bytes as u128 / memory_bytes as u128) as u64)
@@ -562,7 +564,8 @@ impl History {
     /// Does one piece of the pruning that is due. Call it only while `needs_pruning` returns true.
     ///
     /// It does the first of these that is needed: adapts one buffer to new rules, prunes one buffer's expired
-    /// messages, prunes one message or stream to meet `history_bytes_max` or a cut, forgets one empty buffer, or ends the cut.
+    /// messages, prunes one message or stream to meet `history_bytes_max` or a cut, forgets one empty buffer, drops one
+    /// list of forgotten groups, or ends the cut.
     /// This order is fixed, so the result does not depend on where a batch ends.
     pub fn prune(&mut self, rules: &HubRules, time: Time) {
         self.steps_used += MESSAGE_STEPS;
@@ -606,7 +609,13 @@ impl History {
             && let Some((_, group)) = self.empty_queue.first().cloned()
             && let Some(mark) = self.remove_empty(&group)
         {
-            self.default_pruned_mark = self.default_pruned_mark.max(mark);
+            let seconds = rules.current().history.iter().map(|rule| rule.seconds);
+            let kept_ms = 1000 * u64::from(seconds.max().unwrap_or(0));
+            let expired_through = Time(time.0.saturating_sub(kept_ms));
+            self.forgotten.insert(&group, mark, expired_through);
+            self.steps_used += self.forgotten.steps();
+        } else if self.forgotten.memory_bytes() as u64 > cut_to {
+            self.forgotten.drop_oldest_list();
         } else {
             self.cut_to = None;
         }

@@ -6,6 +6,7 @@
 //!   `usage` chooses what a full history drops, and `state` applies records to them.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
+//! * `forgotten`: remembers the groups that no longer have a buffer, so that a rewind in a new group reports no gap.
 //! * `losses`: finds out whether a change of rules would drop messages.
 //! * `partial_sends`: remembers the sends that history can't keep, so that a continuation reports its gap.
 //! * `listing`: reads pages of a group's messages for the application, from its buffer and the retained log.
@@ -17,6 +18,7 @@ mod buffer;
 pub mod buffers;
 pub mod cache;
 pub mod check;
+mod forgotten;
 pub mod listing;
 pub mod losses;
 pub mod pages;

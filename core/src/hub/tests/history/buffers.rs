@@ -328,6 +328,28 @@ fn the_last_messages_are_incomplete_only_if_the_byte_limit_took_some() {
 }
 
 #[test]
+fn a_new_group_is_complete_although_the_hub_has_forgotten_many_others() {
+    let mut world = hub(Rules {
+        history_bytes_max: 2 * 301,
+        ..keep(10)
+    });
+    // In tests, a hub keeps 8 empty buffers.
+    for number in 0..100 {
+        world.say(&format!("g-order{number}"), "a");
+    }
+    world.say("g-room", "hello");
+    for _ in ["before a restart", "after it"] {
+        assert_eq!(world.rewind_outcome("g-new", 5), "0");
+        assert_eq!(world.rewind_outcome("g-room", 5), "1");
+        for number in 0..90 {
+            let outcome = world.rewind_outcome(&format!("g-order{number}"), 5);
+            assert_eq!(outcome, "0 incomplete");
+        }
+        world.restart_from_checkpoint();
+    }
+}
+
+#[test]
 fn the_bytes_counted_for_a_message_cover_its_own_allocation() {
     assert!(
         crate::wire::allocation_bytes(size_of::<crate::log::HistoryMessage>())
@@ -373,7 +395,7 @@ fn long_names_count_against_the_byte_limit() {
 }
 
 #[test]
-fn the_oldest_empty_buffers_merge_into_one_mark() {
+fn a_forgotten_group_keeps_its_mark_and_a_new_group_has_none() {
     let mut world = hub(keep(10));
     for number in 0..8 {
         world.say(&format!("g{number}"), "a");
@@ -393,10 +415,10 @@ fn the_oldest_empty_buffers_merge_into_one_mark() {
             HistoryRecord::HistoryDeleted(group("g8")),
         )))
         .unwrap();
-    assert_eq!(pruned(&world), [2, 4, 2]);
+    assert_eq!(pruned(&world), [2, 4, 0]);
     world.restart_from_checkpoint();
     world.say("g0", "b");
-    assert_eq!(pruned(&world), [2, 4, 2]);
+    assert_eq!(pruned(&world), [2, 4, 0]);
     assert_eq!(world.rewind_outcome("g0", "1h"), "1 incomplete");
 }
 
