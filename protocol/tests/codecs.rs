@@ -625,9 +625,14 @@ fn ended() -> impl Strategy<Value = Downstream> {
     })
 }
 
-fn removed() -> impl Strategy<Value = Downstream> {
-    (vec(group(), 1..4), any::<u64>())
-        .prop_map(|(groups, revision)| Downstream::Removed { groups, revision })
+fn notice() -> impl Strategy<Value = Downstream> {
+    (vec(group(), 1..4), any::<u64>(), any::<bool>()).prop_map(|(groups, revision, is_addition)| {
+        if is_addition {
+            Downstream::Added { groups, revision }
+        } else {
+            Downstream::Removed { groups, revision }
+        }
+    })
 }
 
 fn ack() -> impl Strategy<Value = Downstream> {
@@ -644,7 +649,7 @@ fn ack() -> impl Strategy<Value = Downstream> {
 fn downstream() -> impl Strategy<Value = Downstream> {
     prop_oneof![
         connected(),
-        removed(),
+        notice(),
         renewed(),
         ended(),
         ack(),

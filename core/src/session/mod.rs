@@ -37,9 +37,9 @@ pub use memory::{
 };
 pub use outbox::{
     AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, ClientState, CloseRequest,
-    DELIVERY_BYTES, Deflation, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX,
-    Outbox, Ping, ReaderEvent, SentItem, SessionCounters, SessionTotals, SharedMessage,
-    SharedOutbox, SocketTimes, TransmitStatus,
+    DELIVERY_BYTES, Deflation, DeliveryObserver, FIRST_ACK_WAIT_MS, MembershipChange,
+    OBSERVED_DELIVERIES_MAX, Outbox, Ping, ReaderEvent, SentItem, SessionCounters, SessionTotals,
+    SharedMessage, SharedOutbox, SocketTimes, TransmitStatus,
 };
 pub use permissions::{
     GroupPattern, PermissionError, Permissions, RoleNames, permission_entry_bytes,

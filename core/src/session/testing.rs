@@ -267,6 +267,10 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
             let names = Vec::from_iter(groups.iter().map(|group| group.as_str()));
             format!("removed [{}] @{revision}", names.join(" "))
         }
+        ServerMessage::Control(Downstream::Added { groups, revision }) => {
+            let names = Vec::from_iter(groups.iter().map(|group| group.as_str()));
+            format!("added [{}] @{revision}", names.join(" "))
+        }
         ServerMessage::Control(Downstream::Renewed {
             groups,
             named,

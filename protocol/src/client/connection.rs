@@ -330,7 +330,8 @@ impl Client {
                 | Downstream::StreamNack { .. }
                 | Downstream::StreamClosed { .. }
                 | Downstream::Unsubscribed { .. }
-                | Downstream::Removed { .. }),
+                | Downstream::Removed { .. }
+                | Downstream::Added { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }

@@ -313,7 +313,14 @@ pub enum Downstream {
     Removed {
         /// The groups that the session has left.
         groups: Vec<GroupName>,
-        /// Greater for each later removal, so that a client can recognise a repeat.
+        /// Greater for each later removal or addition, so that a client can recognise a repeat.
+        revision: u64,
+    },
+    /// The application has added an extended session to groups. It is sent and repeated like `Removed`.
+    Added {
+        /// The groups of the addition, also those that the session was in already.
+        groups: Vec<GroupName>,
+        /// As in `Removed`.
         revision: u64,
     },
     /// The outcome of a request that has an ack id.

@@ -13,7 +13,7 @@ use crate::hub::features::{Features, routes};
 use crate::hub::state::context::{ApplyContext, EndCause};
 use crate::hub::state::table::VISIT_STEPS;
 use crate::log::{Audience, Body, CommandRecord};
-use crate::session::Memberships;
+use crate::session::{MembershipChange, Memberships};
 use crate::wire::GroupName;
 
 /// A bulk record's change, and the sessions and groups to which it has yet to be applied.
@@ -76,10 +76,9 @@ impl BulkProgress {
                 if let Some(selection) = classify(&ctx.record.body).selection() {
                     routes::apply_selection(ctx, selection, &[key]);
                 }
+                // The notice must precede the messages of a rewind.
+                self.report(ctx, key, &groups);
                 features.apply_join(ctx, key);
-                if !self.is_join && self.close.is_none() && !groups.is_empty() {
-                    ctx.report_removal(key, &groups);
-                }
                 self.current = Some((key, groups.into_iter()));
                 continue;
             };
@@ -103,6 +102,16 @@ impl BulkProgress {
             if !ctx.sessions.has_steps_left() && self.next_recipient < ctx.recipients.len() {
                 return false;
             }
+        }
+    }
+
+    /// Tells a session's client of the change. `changed` has the groups that the session joins or leaves.
+    fn report(&self, ctx: &mut ApplyContext, key: SessionKey, changed: &[GroupName]) {
+        if let Body::Command(CommandRecord::Added { groups, .. }) = &ctx.record.body {
+            // A client that has joined a group itself must learn that it may no longer leave it for that reason alone.
+            ctx.report_change(key, MembershipChange::Added, groups);
+        } else if self.close.is_none() && !changed.is_empty() {
+            ctx.report_change(key, MembershipChange::Removed, changed);
         }
     }
 

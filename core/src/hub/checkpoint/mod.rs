@@ -24,7 +24,7 @@ impl Hub {
     /// compare. It has the hub part and the chunks. Returns `None` unless `is_at_single_offset` holds, for
     /// example while a record is partly applied.
     ///
-    /// Unacknowledged messages and removals, unconfirmed requests and the sessions' counts for the delivery audit are left
+    /// Unacknowledged messages and notices, unconfirmed requests and the sessions' counts for the delivery audit are left
     /// out, because the holder learns of acks and pongs before the other gateways do.
     pub fn comparable_state(&self) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let mut chunks: BTreeSet<u16> = self.sessions.by_chunk().keys().copied().collect();
@@ -36,6 +36,7 @@ impl Hub {
                 session.unacknowledged.clear();
                 session.latest.clear();
                 session.removals.clear();
+                session.additions.clear();
                 session.unconfirmed.clear();
                 session.counts = Default::default();
                 session.has_revision.clear();

@@ -30,8 +30,8 @@ use crate::log::{
     Offset, ProducerEpoch, Proposer, Record, RewindError, Time, TokenStamp,
 };
 use crate::session::{
-    Account, DELIVERY_BYTES, LoadShare, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage,
-    SharedOutbox, UserRates,
+    Account, DELIVERY_BYTES, LoadShare, MembershipChange, MemoryBudget, Outbox, Principal,
+    RateLimits, SharedMessage, SharedOutbox, UserRates,
 };
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
 
@@ -211,8 +211,13 @@ impl<'a> ApplyContext<'a> {
         })));
     }
 
-    /// Tells a session's client, in order with its messages, that this record removes the session from `groups`.
-    pub fn report_removal(&mut self, key: SessionKey, groups: &[GroupName]) {
+    /// Tells a session's client, in order with its messages, that this record makes `change` in `groups`.
+    pub fn report_change(
+        &mut self,
+        key: SessionKey,
+        change: MembershipChange,
+        groups: &[GroupName],
+    ) {
         let Some(session) = self.sessions.get(key) else {
             return;
         };
@@ -221,7 +226,7 @@ impl<'a> ApplyContext<'a> {
         // Not through `outboxes`, which would count the notice as a message that the session is owed.
         let outbox = std::iter::once((key, &session.outbox));
         self.effects.fill_outboxes(outbox, |outbox| {
-            outbox.report_removal(offset, groups, is_extended)
+            outbox.report_change(change, offset, groups, is_extended)
         });
     }
 

@@ -13,10 +13,10 @@ use crate::log::{
     SessionIdentity, Time, chunk_of,
 };
 use crate::session::{
-    AckWindow, AttachId, FoldCost, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions,
-    Principal, RateLimits, ReconnectLoopDetector, Request, RequestLimits, RequestQueue,
-    SessionCharge, SessionEvents, SharedMessage, SharedOutbox, Throttle, UserRates,
-    membership_bytes,
+    AckWindow, AttachId, FoldCost, MembershipChange, Memberships, MemoryBudget, Outbox,
+    OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector, Request,
+    RequestLimits, RequestQueue, SessionCharge, SessionEvents, SharedMessage, SharedOutbox,
+    Throttle, UserRates, membership_bytes,
 };
 use crate::wire::{ConnectionId, GroupName, UserId};
 
@@ -318,7 +318,8 @@ impl Session {
             counts,
             producer: self.producer(),
             has_revision,
-            removals: outbox.removals().cloned().collect(),
+            removals: outbox.notices_of(MembershipChange::Removed),
+            additions: outbox.notices_of(MembershipChange::Added),
             latest,
             // The features fill in the rest.
             token: Default::default(),
@@ -369,9 +370,7 @@ impl Session {
             &stored.unacknowledged,
             find,
         );
-        for notice in stored.removals {
-            outbox.keep_removal(notice);
-        }
+        outbox.restore_notices(stored.additions, stored.removals);
         outbox.restore_latest(&stored.latest);
         let counts = stored.counts;
         let owed = counts.owed;

@@ -1,4 +1,4 @@
-//! The notice that the application has removed an extended session from groups.
+//! The notices that the application has added an extended session to groups, or has removed it.
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
@@ -79,11 +79,11 @@ impl World {
 }
 
 #[test]
-fn a_removal_comes_in_order_on_each_socket_until_a_later_message_is_acknowledged() {
+fn a_notice_comes_in_order_on_each_socket_until_a_later_message_is_acknowledged() {
     let mut world = World::new();
     let ann = world.open_silently(ann_in(&["g"]));
     world.execute_all(miss_b());
-    let frames = ["1 a", "removed [g] @3", "2 c"];
+    let frames = ["1 a", "removed [g] @3", "added [g] @5", "2 c"];
     assert_eq!(world.read_frames(&ann), frames);
     let ann = world.expect_on_each_resume(&ann, &frames);
 
@@ -109,6 +109,15 @@ fn a_notice_lists_only_the_groups_that_the_session_has_left() {
         world.read_frames(&ann),
         ["removed [a] @3", "removed [b c] @4"]
     );
+}
+
+#[test]
+fn an_addition_is_reported_to_a_member_too() {
+    let mut world = World::new();
+    let ann = world.open_silently(ann_in(&["g"]));
+    world.execute_all([add("g"), remove(&["g"]), add("other")]);
+    let frames = ["added [g] @2", "removed [g] @3", "added [other] @4"];
+    world.expect_on_each_resume(&ann, &frames);
 }
 
 #[test]
@@ -155,7 +164,8 @@ fn the_notice_follows_a_session_to_another_gateway() {
     }
     let ann = cluster.move_to(B, &ann);
     let frames = cluster[B].read_frames(&ann);
-    assert_eq!([&frames[1], &frames[3]], ["1 a", "2 c"]);
+    assert_eq!([&frames[1], &frames[4]], ["1 a", "2 c"]);
+    assert!(frames[3].starts_with("added [g]"), "{frames:?}");
     assert!(frames[2].starts_with("removed [g]"), "{frames:?}");
     cluster.expect_equal_folds();
 }

@@ -143,10 +143,13 @@ pub struct SessionCheckpoint {
     pub overtaken: Vec<AckId>,
     /// The removals from groups that the client may not have been told, oldest first.
     #[cbor(n(30), skip_if = "cbor::is_empty")]
-    pub removals: Vec<RemovalNotice>,
+    pub removals: Vec<MembershipNotice>,
     /// The messages in `unacknowledged` that a newer one can replace, oldest first. Since version 2.
     #[cbor(n(31), skip_if = "cbor::is_empty")]
     pub latest: Vec<StoredLatest>,
+    /// Like `removals`, for the additions to groups. They stand apart, or an older build would take them for removals.
+    #[cbor(n(32), skip_if = "cbor::is_empty")]
+    pub additions: Vec<MembershipNotice>,
 }
 
 /// Marks a waiting message that was published with `latest`.
@@ -160,16 +163,16 @@ pub struct StoredLatest {
     pub publisher: LatestPublisher,
 }
 
-/// Says that the application has removed an extended session from groups.
+/// Says that the application has added an extended session to groups, or has removed it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct RemovalNotice {
-    /// The session's last sequence id before the removal.
+pub struct MembershipNotice {
+    /// The session's last sequence id before the change.
     #[n(0)]
     pub after: SequenceId,
-    /// The offset of the `Removed` record.
+    /// The offset of the `Added` or `Removed` record.
     #[n(1)]
     pub offset: Offset,
-    /// The groups that the session has left.
+    /// The groups that the record names, or for a removal, those that the session has left.
     #[n(2)]
     pub groups: Vec<GroupName>,
 }

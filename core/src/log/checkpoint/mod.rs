@@ -42,13 +42,13 @@ mod tombstones;
 
 pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
-    AccessListCheckpoint, ChunkCheckpoint, RemovalNotice, SequenceIdGenerator, SessionCheckpoint,
-    StoredLatest, StoredRun,
+    AccessListCheckpoint, ChunkCheckpoint, MembershipNotice, SequenceIdGenerator,
+    SessionCheckpoint, StoredLatest, StoredRun,
 };
 pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
 pub use history::{
-    HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, PartialSendsCheckpoint,
-    decode_history_page, encode_history_page,
+    ForgottenGroupsCheckpoint, HashList, HistoryCheckpoint, HistoryItem, HistoryMessage, Mark,
+    PartialSendsCheckpoint, decode_history_page, encode_history_page,
 };
 pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint, Resignation, RulesCheckpoint};
 pub use message::MessageCheckpoint;

@@ -76,12 +76,13 @@ use crate::wire::{SequenceId, Subprotocol};
 use counts::Departures;
 use entries::{Entries, OutboxEntry, Removed};
 use latest::LatestIndex;
-use notices::RemovalNotices;
+use notices::Notices;
 use resume_check::ResumeCheck;
 use socket::{PackedRequestLimits, Socket, Stage};
 
 pub use deflation::Deflation;
 pub use entries::DELIVERY_BYTES;
+pub use notices::MembershipChange;
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
@@ -126,7 +127,7 @@ pub struct Outbox {
     ids: SequenceIdGenerator,
     /// The total number of deliveries, which is also the delivery number of the next one.
     delivery_count: u64,
-    /// The payloads and metadata of the queued messages, and the memory of `removals`, in bytes. `on_added` and
+    /// The payloads and metadata of the queued messages, and the memory of `notices`, in bytes. `on_added` and
     /// `on_removed` change it.
     content_bytes: usize,
     /// The number of entries that are not in holes. `on_added` and `on_removed` change it.
@@ -167,7 +168,7 @@ pub struct Outbox {
     /// The resume check, which detects a rollback from the client's first sequence ack after a restart or a
     /// move (R12). Set while that ack is awaited.
     resume_check: Option<Box<ResumeCheck>>,
-    removals: Option<Box<RemovalNotices>>,
+    notices: Option<Box<Notices>>,
     latest: Option<Box<LatestIndex>>,
 }
 
@@ -203,7 +204,7 @@ impl Outbox {
             charge: MemoryCharge::default(),
             observers: None,
             resume_check: None,
-            removals: None,
+            notices: None,
             latest: None,
         }
     }
@@ -270,9 +271,9 @@ impl Outbox {
             .set(self.overhead_bytes() + self.socket.replies.bytes() + self.request_bytes);
     }
 
-    /// Returns the memory of the entry buffer and the removal notices, and the fixed cost of pending requests, in bytes.
+    /// Returns the memory of the entry buffer and the kept notices, and the fixed cost of pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
-        self.entry_bytes() + self.removal_bytes() + self.requests * REQUEST_BYTES
+        self.entry_bytes() + self.notice_bytes() + self.requests * REQUEST_BYTES
     }
 
     /// Returns the memory of the entry buffer and its index, in bytes.
@@ -511,7 +512,7 @@ impl Outbox {
     /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
     pub fn free(&mut self) {
         self.is_freed = true;
-        self.removals = None;
+        self.notices = None;
         self.latest = None;
         self.entries = Entries::default();
         let discarded = self.message_count();
@@ -545,7 +546,7 @@ impl Outbox {
         if !self.subprotocol.is_reliable() {
             return;
         }
-        self.drop_removals_before(id);
+        self.drop_notices_before(id);
         self.drop_up_to(id);
         if self.restored_below.is_some_and(|end| id >= end.get() - 1) {
             self.restored_below = None;
@@ -654,7 +655,7 @@ impl Outbox {
     /// Returns false if the first entry must stay even if it has expired, because the ack floor can't pass it yet.
     fn may_drop_first(&self) -> bool {
         let is_within_floor = |entry: OutboxEntry<'_>| entry.id <= self.ack_floor_max();
-        self.removals.is_none() || self.entries.get(0).is_some_and(is_within_floor)
+        self.notices.is_none() || self.entries.get(0).is_some_and(is_within_floor)
     }
 
     /// Removes the entries up to and including `id`, and the holes and the entries of expired messages right after them.

@@ -248,7 +248,9 @@ impl Reply {
                     + size_of_val(named.as_deref().unwrap_or_default())
                     + size_of_val(interrupted.as_slice())
             }
-            Downstream::Removed { groups, .. } => size_of_val(groups.as_slice()),
+            Downstream::Removed { groups, .. } | Downstream::Added { groups, .. } => {
+                size_of_val(groups.as_slice())
+            }
             Downstream::Connected { groups, .. } => {
                 size_of_val(groups.as_deref().unwrap_or_default())
             }

@@ -171,7 +171,7 @@ impl Outbox {
         self.drop_socket();
         self.attach_id.0 += 1;
         self.change_state(|outbox| outbox.socket.is_attached = true);
-        self.repeat_removals();
+        self.repeat_notices();
         self.attach_id
     }
 

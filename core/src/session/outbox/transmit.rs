@@ -104,8 +104,9 @@ impl Outbox {
             if let Some(reply) = self.socket.replies.next_due(passed) {
                 match reply {
                     // The notice must not overtake the messages before it. The next socket gets it again.
-                    ReplyContent::Message(Downstream::Removed { .. })
-                        if skips_messages || !self.is_extended => {}
+                    ReplyContent::Message(
+                        Downstream::Removed { .. } | Downstream::Added { .. },
+                    ) if skips_messages || !self.is_extended => {}
                     ReplyContent::Message(message) => {
                         encode_downstream(self.subprotocol.encoding(), message, out)
                     }

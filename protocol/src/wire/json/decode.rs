@@ -465,6 +465,10 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
             groups: group_list(object, Property::Groups)?.unwrap_or_default(),
             revision: object.integer(Property::Revision)?.unwrap_or(0),
         },
+        "added" => Downstream::Added {
+            groups: group_list(object, Property::Groups)?.unwrap_or_default(),
+            revision: object.integer(Property::Revision)?.unwrap_or(0),
+        },
         "unsubscribed" => Downstream::Unsubscribed {
             subscription: subscription(object)?,
             error: required_error(object)?,

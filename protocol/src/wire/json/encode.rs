@@ -164,7 +164,8 @@ impl Properties for Downstream {
                 removals,
                 interrupted,
             } => renewed(object, groups, named.as_deref(), *removals, interrupted),
-            Self::Removed { groups, revision } => removed(object, groups, *revision),
+            Self::Removed { groups, revision } => notice(object, "removed", groups, *revision),
+            Self::Added { groups, revision } => notice(object, "added", groups, *revision),
             Self::Unsubscribed {
                 subscription,
                 error,
@@ -589,12 +590,13 @@ fn renewed<M: SerializeMap>(
     Ok(())
 }
 
-fn removed<M: SerializeMap>(
+fn notice<M: SerializeMap>(
     object: &mut M,
+    event: &str,
     groups: &[GroupName],
     revision: u64,
 ) -> Result<(), M::Error> {
-    system_event(object, "removed")?;
+    system_event(object, event)?;
     object.serialize_entry("groups", &group_names(groups))?;
     object.serialize_entry("revision", &revision)
 }

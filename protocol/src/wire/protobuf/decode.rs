@@ -376,6 +376,12 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             groups: group_list(&removed.groups)?,
             revision: removed.revision,
         },
+        Some(DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Added(added)),
+        })) => Downstream::Added {
+            groups: group_list(&added.groups)?,
+            revision: added.revision,
+        },
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
             error: if ack.success {

@@ -78,6 +78,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             interrupted: group_names(interrupted),
         })),
         Downstream::Removed { groups, revision } => system(removed(groups, *revision)),
+        Downstream::Added { groups, revision } => system(added(groups, *revision)),
         Downstream::Unsubscribed {
             subscription,
             error: cause,
@@ -174,6 +175,13 @@ fn group_names(groups: &[GroupName]) -> Vec<String> {
 
 fn removed(groups: &[GroupName], revision: u64) -> system_message::Message {
     system_message::Message::Removed(system_message::Removed {
+        groups: group_names(groups),
+        revision,
+    })
+}
+
+fn added(groups: &[GroupName], revision: u64) -> system_message::Message {
+    system_message::Message::Added(system_message::Added {
         groups: group_names(groups),
         revision,
     })

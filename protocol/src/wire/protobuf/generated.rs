@@ -434,7 +434,10 @@ pub struct Delivery {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SystemMessage {
-    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001, 1002, 1003, 1004")]
+    #[prost(
+        oneof = "system_message::Message",
+        tags = "1, 2, 1001, 1002, 1003, 1004, 1005"
+    )]
     pub message: ::core::option::Option<system_message::Message>,
 }
 /// Nested message and enum types in `SystemMessage`.
@@ -499,6 +502,14 @@ pub mod system_message {
         #[prost(uint64, tag = "2")]
         pub revision: u64,
     }
+    /// The same for an addition to groups. Additions and removals share one order of revisions.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Added {
+        #[prost(string, repeated, tag = "1")]
+        pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        #[prost(uint64, tag = "2")]
+        pub revision: u64,
+    }
     /// Answers the resume of a session that has ended. From `known_from` on, an ack id below 2^52 was executed
     /// if and only if it is listed.
     #[derive(Clone, PartialEq, ::prost::Message)]
@@ -535,6 +546,9 @@ pub mod system_message {
         /// An Oncewire extension.
         #[prost(message, tag = "1004")]
         Removed(Removed),
+        /// An Oncewire extension.
+        #[prost(message, tag = "1005")]
+        Added(Added),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -87,7 +87,7 @@ fn chunk_with_flag() -> ChunkCheckpoint {
 
 fn chunk_with_removal_notice() -> ChunkCheckpoint {
     let mut chunk = chunk();
-    chunk.sessions[0].removals = vec![RemovalNotice {
+    chunk.sessions[0].removals = vec![MembershipNotice {
         after: 1,
         offset: Offset(7),
         groups: vec![GroupName::new("a").unwrap()],
@@ -283,6 +283,7 @@ pub(super) fn hub() -> HubCheckpoint {
             last_message: mark(3),
             evicted_through: Offset(5),
             evicted_time: None,
+            forgotten: None,
             pages: vec![(6, vec![0b101])],
             holes: [(group("h"), mark(7))].into(),
             kept_after: [("g*".to_owned(), mark(10))].into(),
@@ -624,6 +625,7 @@ fn session() -> SessionCheckpoint {
         client: Some(ClientKey::of(None, "client")),
         overtaken: vec![3, 1],
         removals: Vec::new(),
+        additions: Vec::new(),
     }
 }
 

@@ -219,6 +219,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     client: None,
                     overtaken: Vec::new(),
                     removals: Vec::new(),
+                    additions: Vec::new(),
                 }
             },
         )
