@@ -244,6 +244,7 @@ impl Builder {
         let reading = Arc::new(Reading {
             has_reader: (settings.acknowledge == Acknowledge::Processed).into(),
             has_dropped: snapshot.has_passed_messages.into(),
+            is_handling: false.into(),
         });
         let restored_state = snapshot.state.clone();
         let dialer = Dialer::new(self.get_url, self.tls, &settings, snapshot.client_id);

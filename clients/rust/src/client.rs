@@ -11,7 +11,7 @@ use oncewire_protocol::wire::{
 };
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use crate::command::{Ack, AckIdSource, Command, Reading, Received, UnreadBytes};
+use crate::command::{Ack, AckIdSource, Command, Reading, Received, Unread};
 use crate::content::{Content, group_name};
 use crate::error::Error;
 use crate::handle::{DropNotifier, Handle, PendingAck, UNASSIGNED};
@@ -36,7 +36,7 @@ use crate::transaction::Transaction;
 pub struct Client {
     pub(crate) handle: Arc<Handle>,
     /// The messages that the driver has handed over and the application has not taken yet.
-    pub(crate) inbox: Arc<Mutex<mpsc::UnboundedReceiver<(Received, UnreadBytes)>>>,
+    pub(crate) inbox: Arc<Mutex<mpsc::UnboundedReceiver<Unread>>>,
     pub(crate) reading: Arc<Reading>,
     pub(crate) is_resumed: bool,
     pub(crate) restored_state: Option<Bytes>,
@@ -327,11 +327,7 @@ impl Client {
         if self.reading.has_dropped.swap(false, Ordering::Relaxed) {
             return Err(Error::MessagesDropped);
         }
-        let entry = self.inbox.lock().await.recv().await;
-        if matches!(self.handle.stop_reason(), Some(Error::Closed)) {
-            return Err(Error::Closed);
-        }
-        let (received, _) = entry.ok_or_else(|| self.handle.stop_error())?;
+        let received = self.receive().await?;
         let watermark = || received.watermark.clone();
         match acknowledge {
             Acknowledge::Received => self.handle.send(Command::Processed(watermark(), None)),
@@ -342,6 +338,30 @@ impl Client {
             received,
             handle: Arc::clone(&self.handle),
         })
+    }
+
+    /// Waits for the next message, and has the gaps before it emitted.
+    async fn receive(&self) -> Result<Received, Error> {
+        self.reading.is_handling.store(false, Ordering::Relaxed);
+        let mut inbox = self.inbox.lock().await;
+        loop {
+            let unread = inbox.recv().await;
+            if matches!(self.handle.stop_reason(), Some(Error::Closed)) {
+                return Err(Error::Closed);
+            }
+            match unread.ok_or_else(|| self.handle.stop_error())? {
+                Unread::Message(received, _bytes) => {
+                    self.reading.is_handling.store(true, Ordering::Relaxed);
+                    return Ok(received);
+                }
+                Unread::Gap(gap, _bytes) => {
+                    let (reply, emitted) = oneshot::channel();
+                    self.handle.send(Command::RepeatGap(gap, reply));
+                    // A driver that has failed emits nothing, but its messages are still returned.
+                    let _ = emitted.await;
+                }
+            }
+        }
     }
 
     /// Returns the results of [`Client::next_message`] as a stream, which ends after the first error.

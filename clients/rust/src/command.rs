@@ -11,6 +11,7 @@ use oncewire_protocol::wire::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use crate::error::Error;
+use crate::event::Event;
 use crate::lease::LeaseState;
 use crate::roster::Roster;
 use crate::watermark::Watermark;
@@ -46,6 +47,8 @@ pub(crate) enum Command {
     Processed(Watermark, Option<Bytes>),
     /// Says that the application asks for a message, and so is done with the one that it has taken last.
     Read,
+    /// Emits a gap again, because the application has read up to it. Replies when the callback has returned.
+    RepeatGap(Box<Event>, Reply<()>),
     /// Says that the application has taken a message, with `Acknowledge::Next`.
     Taken(Watermark),
     /// Replies once all messages before the one with this watermark are processed. A transaction waits for
@@ -126,6 +129,18 @@ pub(crate) enum StreamCommand {
     End(Option<Box<StreamError>>, Reply<()>),
 }
 
+/// What each `Unread` counts against `backlog_bytes_max` on top of its frame, in bytes. That makes the default limit about
+/// 30,000 small messages, like the gateway's outbox.
+pub(crate) const UNREAD_BYTES: usize = 1024;
+
+/// What waits for `Client::next_message`.
+#[allow(clippy::large_enum_variant, reason = "nearly all are messages")]
+pub(crate) enum Unread {
+    Message(Received, UnreadBytes),
+    /// An `Event::Gap` that was emitted before the application had finished the earlier messages of its group.
+    Gap(Box<Event>, UnreadBytes),
+}
+
 /// A received message, as the driver passes it to the application's side of the client.
 #[derive(Debug)]
 pub(crate) struct Received {
@@ -148,10 +163,9 @@ impl Received {
         }
     }
 
-    /// Returns the size with which the message counts against `backlog_bytes_max`, in bytes. The extra 1 KiB
-    /// makes the default limit about 30,000 small messages, like the gateway's outbox.
+    /// Returns the size with which the message counts against `backlog_bytes_max`, in bytes.
     pub fn backlog_bytes(&self) -> usize {
-        self.frame.len() + 1024
+        self.frame.len() + UNREAD_BYTES
     }
 }
 
@@ -162,6 +176,8 @@ pub(crate) struct Reading {
     pub has_reader: AtomicBool,
     /// True if the next read must report that messages are gone.
     pub has_dropped: AtomicBool,
+    /// True from the return of a message until the application asks for the next.
+    pub is_handling: AtomicBool,
 }
 
 /// A guard that adds a message's size to the total of unread messages, and subtracts it on drop.

@@ -45,23 +45,19 @@ pub enum Event {
         unknown: Vec<Upstream>,
     },
     /// Messages may be missing, so the application should reload its data. The event comes before any later message
-    /// of the same group, or before any later direct message. It does not wait until the application has read the
-    /// earlier messages. It has these causes:
+    /// of the same group, or before any later direct message.
     ///
-    /// * A session is lost, and the application reads messages. No history keeps direct messages.
-    /// * After a lost session, the group's history does not supply all that was published meanwhile. For example, it
-    ///   does not keep a send with a filter.
-    /// * A session is lost before a process that has started from a store has received a message of the group.
-    /// * An earlier process has ended before it had processed a lost session's messages.
-    /// * The [watermark](crate::Builder::watermark) is from another store.
-    /// * The server has removed the session from the group, or the new session is not in the group.
-    /// * The session is back in such a group.
+    /// If the application has yet to finish earlier messages of the group, the event comes at once, and again when it reads
+    /// on past them. So an old message can't overwrite the last reload.
+    #[non_exhaustive]
     Gap {
         /// The group, or `None` for direct messages: those to the user, to the connection or to everybody.
         group: Option<GroupName>,
-        /// The reason why the session is now out of the group, such as `Forbidden`. If the session gets into the group
-        /// again, another gap follows, without an error.
+        /// Set if the session is now out of the group, such as `Forbidden`. If the session gets into the group again,
+        /// another gap follows, without an error.
         error: Option<Error>,
+        /// The cause, for logs and metrics.
+        reason: GapReason,
     },
     /// A request was refused for now, and will be sent again.
     Retrying(AckError),
@@ -82,6 +78,35 @@ pub enum Event {
     },
     /// A write to the store has failed, and will be repeated. Requests and messages wait until it succeeds.
     StoreFailed(Arc<io::Error>),
+}
+
+/// Why messages may be missing. All of Oncewire's clients have the same reasons.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GapReason {
+    /// The session was lost, and history has not brought all that was sent meanwhile.
+    Session,
+    /// The server has removed the session from the group.
+    Removal,
+    /// The session has lost its permission for the group.
+    Permission,
+    /// The program has restarted, and can't continue where the earlier process has stopped.
+    Restart,
+    /// The client can't prove that nothing is missing, as when the gateway has no record of a lost session.
+    Doubt,
+}
+
+impl GapReason {
+    /// Returns the reason's name, such as `session`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Session => "session",
+            Self::Removal => "removal",
+            Self::Permission => "permission",
+            Self::Restart => "restart",
+            Self::Doubt => "doubt",
+        }
+    }
 }
 
 impl Event {

@@ -82,7 +82,7 @@ pub use client::Client;
 pub use command::Ack;
 pub use content::Content;
 pub use error::{ConnectError, Error};
-pub use event::{Direction, Event};
+pub use event::{Direction, Event, GapReason};
 pub use handle::PendingAck;
 pub use message::Message;
 /// The protocol's message types, some of which appear in this crate's interface. See

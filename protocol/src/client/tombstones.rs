@@ -53,17 +53,18 @@ impl Client {
     ///
     /// After 1008 no resume can succeed, and after 4001 only a renewal can, which this client does not make. But a
     /// socket that was attached gets no tombstone, and may be closed before its first frame, just like a refused
-    /// resume. So only the second 1008 in a row shows that there is none.
+    /// resume. So only the second 1008 in a row shows that there is none. The client asks even if no request is unanswered,
+    /// because a session that has left no tombstone is a sign of a rollback.
     pub(super) fn note_close_code(&mut self, code: u16) -> bool {
         self.ending.is_frame_at_fault |= BAD_FRAME_CODES.contains(&code);
         if code == CloseCode::TokenRefused as u16 {
-            return !self.needs_tombstone();
+            return !self.settings.use_tombstones;
         }
         if code != CloseCode::PolicyViolation as u16 {
             return false;
         }
         let was_asking = std::mem::replace(&mut self.ending.is_asking, true);
-        was_asking || !self.needs_tombstone()
+        was_asking || !self.settings.use_tombstones
     }
 
     /// Completes the requests that the end of the session decides.

@@ -86,7 +86,8 @@ async fn a_lost_session_is_a_gap_in_direct_messages_and_in_the_groups_that_the_s
     add(hub, "busy", &connection_id).await;
     hub.publish("busy", ["2"]).await;
     next(&client).await;
-    assert_eq!(events.gaps(), ["busy"]);
+    // The gaps came while the application was handling 1, so they come again behind it.
+    assert_eq!(events.gaps(), ["busy", "out of busy", "busy"]);
 }
 
 async fn a_removal_is_a_gap_and_so_is_the_return(hub: &mut Hub) {
@@ -109,7 +110,9 @@ async fn a_removal_is_a_gap_and_so_is_the_return(hub: &mut Hub) {
     assert_eq!(events.gaps(), ["g"]);
 
     publish_around_a_removal(hub, &connection_id).await;
+    settle(&client).await;
     assert_eq!(next(&client).await.text(), Some("1"));
+    assert_eq!(events.gaps(), ["out of g", "g"]);
     assert_eq!(next(&client).await.text(), Some("3"));
     assert_eq!(events.gaps(), ["out of g", "g"]);
 }
@@ -144,7 +147,9 @@ fn a_restart_repeats_a_removal_only_with_the_messages_before_it() {
         with_timeout(client.suspend()).await.unwrap();
 
         let (client, mut events) = Events::connect(consumer(hub)).await;
+        settle(&client).await;
         next(&client).await.processed();
+        assert_eq!(events.gaps(), ["out of g", "g"]);
         assert_eq!(next(&client).await.text(), Some("3"));
         assert_eq!(events.gaps(), ["out of g", "g"]);
         with_timeout(client.suspend()).await.unwrap();

@@ -423,7 +423,7 @@ impl Events {
     /// Returns the group of the next gap that has one, and the name of its error.
     pub async fn gap(&mut self) -> (String, Option<ErrorName>) {
         self.find(|event| match event {
-            Event::Gap { group, error } => {
+            Event::Gap { group, error, .. } => {
                 Some((group?.to_string(), error.and_then(|error| error.name())))
             }
             _ => None,
@@ -435,7 +435,7 @@ impl Events {
     pub fn gaps(&mut self) -> Vec<String> {
         let mut gaps = Vec::new();
         while let Ok(event) = self.0.try_recv() {
-            let Event::Gap { group, error } = event else {
+            let Event::Gap { group, error, .. } = event else {
                 continue;
             };
             gaps.push(match (group, error) {

@@ -29,6 +29,10 @@ impl Driver {
                 self.inbox.mark_processed(session, &message, state);
             }
             Command::Read => self.inbox.set_taken(session, None),
+            Command::RepeatGap(gap, reply) => {
+                session.emit(*gap);
+                let _ = reply.send(Ok(()));
+            }
             Command::Taken(message) => self.inbox.set_taken(session, Some(message)),
             Command::AwaitTurn(message, reply) => self.inbox.await_turn(session, &message, reply),
             Command::Invoke {

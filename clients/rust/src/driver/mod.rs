@@ -45,9 +45,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 use uuid::Uuid;
 
-use crate::command::{Capacity, Command, Reading, Received, Reply, UnreadBytes};
+use crate::command::{Capacity, Command, Reading, Reply, Unread};
 use crate::error::Error;
-use crate::event::Event;
+use crate::event::{Event, GapReason};
 use crate::settings::{Acknowledge, Settings};
 use crate::socket::Dialer;
 use crate::terms::SharedTerms;
@@ -76,7 +76,7 @@ pub(crate) struct Setup {
     pub store: Option<StoreWriter>,
     pub commands: mpsc::UnboundedReceiver<Command>,
     /// Passes received messages to `Client::next_message`.
-    pub messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
+    pub messages: mpsc::UnboundedSender<Unread>,
     pub reading: Arc<Reading>,
     pub stop_reason: Arc<OnceLock<Error>>,
     /// The application's watermark, if it is from another store.
@@ -140,6 +140,8 @@ pub(crate) struct Driver {
     /// True if a message on the current socket was ignored because the inbox is full. All later ones must be
     /// ignored too, until a resume brings them again.
     is_ignoring_messages: bool,
+    /// True from the tombstone of the session until its loss is handled.
+    has_tombstone: bool,
     /// True if the application has sent a `subscribe` itself, with `Client::try_request`. Deliveries of
     /// subscriptions are then passed on as ordinary messages, not as jobs.
     has_raw_subscription: bool,
@@ -178,7 +180,15 @@ impl Driver {
             capacity_for,
         );
         session.is_dirty |= is_migrated;
-        let has_foreign_watermark = setup.foreign_watermark.is_some();
+        let has_run_before = snapshot.groups.epoch.is_some();
+        let mut groups = Groups::restore(snapshot.groups, setup.foreign_watermark.is_some());
+        // The earlier process may have acknowledged messages that it has not processed.
+        let is_crash_safe =
+            settings.acknowledge != Acknowledge::Received && !snapshot.has_passed_messages;
+        if has_run_before && !is_crash_safe {
+            groups.note_gaps(GapReason::Restart);
+            session.is_dirty = true;
+        }
         let mut driver = Self {
             client_id: snapshot.client_id,
             foreign_watermark: snapshot.foreign_watermark,
@@ -192,7 +202,7 @@ impl Driver {
                 processed,
                 snapshot.state,
             ),
-            groups: Groups::restore(snapshot.groups, has_foreign_watermark),
+            groups,
             watchers: Watchers::new(snapshot.watched),
             invocations: Invocations::default(),
             streams: Streams::default(),
@@ -207,6 +217,7 @@ impl Driver {
             last_repeat: snapshot.last_repeat,
             last_delivered: 0,
             is_ignoring_messages: false,
+            has_tombstone: false,
             has_raw_subscription: false,
             ping_frame: encode_upstream(
                 settings.protocol.subprotocol().encoding(),
@@ -230,7 +241,7 @@ impl Driver {
             return;
         }
         self.foreign_watermark = text;
-        self.groups.has_direct_gap = true;
+        self.groups.direct_gap = Some(GapReason::Restart);
         self.session.is_dirty = true;
         let reason = "the watermark is from another store";
         self.connection.reason = reason.to_owned();
@@ -301,6 +312,7 @@ impl Driver {
         // Outputs count as work, so that another iteration follows: a new socket or a queued ping makes no
         // progress until the connection is polled again.
         has_worked |= self.process_outputs(None);
+        self.inbox.queue_gaps(&mut self.session);
         if let Some(held) = self.predecessors.poll(context) {
             for (socket, frame) in held {
                 self.connection.send(socket, frame);
@@ -520,17 +532,14 @@ impl Driver {
         self.session.outstanding.clear();
         self.last_repeat = 0;
         self.last_delivered = 0;
-        let is_consumer = self.settings.acknowledge == Acknowledge::Processed;
-        if is_consumer {
-            self.inbox.track_leftovers();
-        }
+        self.inbox.track_leftovers();
         self.inbox.on_session_lost(&mut self.session, reason);
         self.workers.on_session_lost();
-        if is_consumer {
-            // A consumer's next process must learn that it has missed messages of these groups.
+        if self.settings.acknowledge == Acknowledge::Processed {
+            // A consumer's next process joins these groups again by itself.
             self.groups.on_session_lost();
         } else {
-            self.groups = Groups::default();
+            self.groups.on_closed();
         }
         self.watchers = Watchers::new(Vec::new());
     }

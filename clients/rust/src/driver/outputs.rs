@@ -16,7 +16,7 @@ use super::connection::Connection;
 use super::session::{Effect, Origin, Outstanding};
 use crate::command::{Ack, Received};
 use crate::error::{ConnectError, Error};
-use crate::event::Event;
+use crate::event::{Event, GapReason};
 use crate::settings::Acknowledge;
 use crate::socket::{Resume, SocketEvent};
 use crate::terms::OTHER_USER;
@@ -74,9 +74,12 @@ impl Driver {
                 received = ServerMessage::Unknown;
             }
             // This must stay behind the ignored messages, and comes again with them.
-            ServerMessage::Control(Downstream::Removed { .. }) if self.is_ignoring_messages => {
+            ServerMessage::Control(Downstream::Removed { .. } | Downstream::Added { .. })
+                if self.is_ignoring_messages =>
+            {
                 received = ServerMessage::Unknown;
             }
+            ServerMessage::Control(Downstream::Ended(_)) => self.has_tombstone = true,
             ServerMessage::Control(Downstream::Renewed { groups, .. }) => {
                 self.groups.on_renewed(&mut self.session, groups);
             }
@@ -307,6 +310,10 @@ impl Driver {
         self.last_repeat = 0;
         self.last_delivered = 0;
         self.groups.on_session_lost();
+        // The gateway's storage may have been put back to an older copy, whose positions mean other messages.
+        if !std::mem::take(&mut self.has_tombstone) {
+            self.groups.note_gaps(GapReason::Doubt);
+        }
         self.watchers.on_session_lost();
         self.workers.on_session_lost();
         session.is_dirty = true;
@@ -380,6 +387,7 @@ impl Driver {
             position,
             is_possible_repeat: sequence_id <= self.last_repeat,
         };
+        self.inbox.queue_gaps(&mut self.session);
         self.inbox.track(&mut self.session, &received);
         match delivery {
             // A job is acknowledged on receipt. That can't lose it, because the subscription delivers it
@@ -554,6 +562,9 @@ impl Driver {
             }
             Downstream::Removed { groups, revision } => {
                 self.groups.on_removed(session, &groups, revision)
+            }
+            Downstream::Added { groups, revision } => {
+                self.groups.on_added(session, &groups, revision)
             }
             Downstream::Unsubscribed {
                 subscription,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::command::{Ack, Capacity, Reply};
 use crate::error::Error;
-use crate::event::{Event, EventLog};
+use crate::event::{Event, EventLog, GapReason};
 use crate::lease::Moment;
 use crate::settings::Settings;
 use crate::watermark::Watermark;
@@ -79,6 +79,8 @@ pub(super) struct Session {
     pub outstanding: IndexMap<AckId, Outstanding>,
     /// The effects that were queued since the last write to the store began, and are not carried out yet.
     pub effects: Vec<Effect>,
+    /// The gaps that were reported since the last message. See `Inbox::queue_gaps`.
+    pub gaps: Vec<Event>,
     /// True if the state has changed since the last write to the store began.
     pub is_dirty: bool,
     on_event: Option<EventCallback>,
@@ -123,6 +125,7 @@ impl Session {
             protocol,
             outstanding,
             effects: Vec::new(),
+            gaps: Vec::new(),
             is_dirty: false,
             on_event,
             log: EventLog::default(),
@@ -251,6 +254,23 @@ impl Session {
             Some(on_event) => on_event(event),
             None => self.log.write(&event),
         }
+    }
+
+    /// Emits a gap at once, and adds it to `gaps`.
+    pub fn report_gap(
+        &mut self,
+        group: Option<&GroupName>,
+        reason: GapReason,
+        error: Option<Error>,
+    ) {
+        let group = group.cloned();
+        let gap = Event::Gap {
+            group,
+            error,
+            reason,
+        };
+        self.gaps.push(gap.clone());
+        self.emit(gap);
     }
 
     /// Returns the ack ids of the saved requests that were made with a state.

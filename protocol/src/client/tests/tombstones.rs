@@ -255,10 +255,12 @@ fn the_client_asks_however_a_live_socket_is_closed() {
 }
 
 #[test]
-fn with_nothing_unanswered_the_client_does_not_ask() {
+fn the_client_asks_with_nothing_unanswered_too() {
     for code in [1008, 4001] {
         let mut harness = unanswered([]);
         harness.close_with(code);
+        harness.expect(&[ASK]);
+        harness.refuse_resume(1, "[]");
         harness.expect(&["lost c1", "connect"]);
     }
 }

@@ -4,7 +4,7 @@ use oncewire_client::{Client, Event};
 async fn main() -> anyhow::Result<()> {
     let client = Client::builder(std::env::var("CLIENT_URL")?)
         .on_event(|event| {
-            let Event::Gap { group, error } = event else {
+            let Event::Gap { group, error, .. } = event else {
                 return;
             };
             match (group, error) {

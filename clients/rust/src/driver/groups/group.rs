@@ -6,6 +6,7 @@ use oncewire_protocol::wire::{GroupName, Metadata, SequenceId, Upstream};
 
 use super::place::Place;
 use crate::command::Ack;
+use crate::event::GapReason;
 
 /// ```text
 ///            session lost            rejoin submitted
@@ -54,12 +55,26 @@ pub(super) struct Group {
     /// The `rewoundAfter` of the last rewind that the application has asked for in this session, or 0. That rewind
     /// goes back, so the messages before it don't count for the place.
     pub asked_after: SequenceId,
-    /// True if the application has yet to be told of a gap that no rejoin can fill. If the session is out of the
+    /// Set if the application has yet to be told of a gap that no rejoin can fill. If the session is out of the
     /// group, that waits until it is back.
-    pub has_gap: bool,
+    pub gap: Option<GapReason>,
 }
 
 impl Group {
+    /// Returns a group that the session is out of. Its return will be a gap.
+    pub fn lost(reason: GapReason) -> Self {
+        Self {
+            is_out: true,
+            gap: Some(reason),
+            ..Self::default()
+        }
+    }
+
+    /// Several causes make one gap, which has the first one's reason.
+    pub fn note_gap(&mut self, reason: GapReason) {
+        self.gap.get_or_insert(reason);
+    }
+
     /// Returns true if a new session is to be in the group, by a rejoin.
     pub fn is_member(&self) -> bool {
         self.is_joined || self.is_named
@@ -114,7 +129,9 @@ impl Group {
         }
         let is_complete = ack.rewind.is_some_and(|rewind| rewind.is_complete);
         self.is_out = false;
-        self.has_gap |= !is_complete || self.place.is_none();
+        if !is_complete || self.place.is_none() {
+            self.note_gap(GapReason::Session);
+        }
         self.state = State::Reading {
             after: after.unwrap_or_default(),
         };
@@ -133,7 +150,7 @@ impl Group {
         // While a group waits for a rejoin, it would drop this rewind. So the rewind replaces the rejoin, with a gap.
         if !matches!(self.state, State::Reading { .. }) {
             self.state = State::Reading { after };
-            self.has_gap = true;
+            self.note_gap(GapReason::Session);
         }
     }
 
@@ -148,7 +165,7 @@ impl Group {
             is_named: self.is_named,
             metadata: self.metadata.clone(),
             asked_after: self.asked_after,
-            has_gap: self.has_gap,
+            has_gap: self.gap.is_some(),
             is_added: self.is_added,
             is_out: self.is_out,
         }
@@ -166,7 +183,7 @@ impl Group {
             is_named: stored.is_named,
             metadata: stored.metadata,
             asked_after: stored.asked_after,
-            has_gap: stored.has_gap,
+            gap: stored.has_gap.then_some(GapReason::Restart),
             is_added: stored.is_added,
             is_out: stored.is_out,
         }

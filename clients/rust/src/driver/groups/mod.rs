@@ -13,7 +13,7 @@ mod tests;
 
 pub(super) use group::StoredGroup;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use oncewire_protocol::wire::{
     ErrorName, GroupName, Message, Metadata, PositionFields, SequenceId, Upstream,
@@ -23,7 +23,7 @@ use super::inbox::Unprocessed;
 use super::session::{Origin, Session};
 use crate::command::Ack;
 use crate::error::Error;
-use crate::event::Event;
+use crate::event::{Event, GapReason};
 use group::{Group, State};
 use place::Place;
 
@@ -34,6 +34,7 @@ const REJOINS_MAX: usize = 8;
 const LOST_GROUPS_MAX: usize = 1000;
 
 const NOT_NAMED: &str = "the new session's token does not name the group";
+const SESSION_ENDED: &str = "the session that the server had added to the group is lost";
 const REMOVED: &str = "the server has removed the session from the group";
 
 /// What the client's store keeps of `Groups`.
@@ -43,7 +44,7 @@ pub(super) struct StoredGroups {
     /// The log's epoch in the latest session.
     pub epoch: Option<String>,
     pub has_direct_gap: bool,
-    /// The revision of the session's last `removed` frame, or 0 if the next process must handle such frames again.
+    /// The revision of the session's last `added` or `removed` frame, or 0 if the next process must handle such frames again.
     pub removal_revision: u64,
 }
 
@@ -53,14 +54,16 @@ pub(super) struct Groups {
     groups: BTreeMap<GroupName, Group>,
     /// The log's epoch. A new epoch ends all sessions, so this holds for all messages of the current one.
     epoch: Option<String>,
-    /// True if the application has yet to be told that direct messages may be missing.
-    pub has_direct_gap: bool,
-    /// The revision of the session's last `removed` frame, or 0. A resume can repeat such frames.
-    removal_revision: u64,
+    /// Set if the application has yet to be told that direct messages may be missing.
+    pub direct_gap: Option<GapReason>,
+    /// The revision of the session's last `added` or `removed` frame, or 0. A resume can repeat such frames.
+    notice_revision: u64,
     /// The sequence id of the last message before that frame.
-    removal_after: SequenceId,
-    /// True if the application's watermark is from another store, so that each group starts with a gap.
-    has_foreign_watermark: bool,
+    notice_after: SequenceId,
+    /// The gap with which each group starts, if the application's watermark is from another store.
+    first_gap: Option<GapReason>,
+    /// The groups that the last session's token has named, from the next one's `connected` until their losses are reported.
+    formerly_named: BTreeSet<GroupName>,
     /// The groups whose leaves were answered on this socket since its last message. Holds the latest `LOST_GROUPS_MAX`.
     recently_left: VecDeque<GroupName>,
 }
@@ -68,19 +71,41 @@ pub(super) struct Groups {
 impl Groups {
     /// `stored` is what an earlier process has saved, if anything.
     pub fn restore(stored: StoredGroups, has_foreign_watermark: bool) -> Self {
-        let mut groups = BTreeMap::new();
-        for (name, stored) in stored.by_name {
-            let mut group = Group::restore(stored);
-            group.has_gap |= has_foreign_watermark;
-            groups.insert(name, group);
-        }
-        Self {
-            groups,
+        let groups = stored.by_name.into_iter();
+        let groups = groups.map(|(name, group)| (name, Group::restore(group)));
+        let mut restored = Self {
+            groups: groups.collect(),
             epoch: stored.epoch,
-            has_direct_gap: stored.has_direct_gap,
-            removal_revision: stored.removal_revision,
-            has_foreign_watermark,
+            direct_gap: stored.has_direct_gap.then_some(GapReason::Restart),
+            notice_revision: stored.removal_revision,
+            first_gap: has_foreign_watermark.then_some(GapReason::Restart),
             ..Self::default()
+        };
+        if has_foreign_watermark {
+            for group in restored.groups.values_mut() {
+                group.note_gap(GapReason::Restart);
+            }
+        }
+        restored
+    }
+
+    /// Notes a gap in all that the session reads, whatever history brings.
+    pub fn note_gaps(&mut self, reason: GapReason) {
+        self.direct_gap.get_or_insert(reason);
+        for group in self.groups.values_mut() {
+            if group.is_member() || group.is_added {
+                group.note_gap(reason);
+            }
+        }
+    }
+
+    /// The application ends the session, and the next process starts without groups. It has a gap in each that it reads again.
+    pub fn on_closed(&mut self) {
+        self.on_session_lost();
+        self.note_gaps(GapReason::Restart);
+        self.groups.retain(|_, group| group.gap.is_some());
+        for group in self.groups.values_mut() {
+            *group = Group::lost(GapReason::Restart);
         }
     }
 
@@ -110,13 +135,13 @@ impl Groups {
             stored.is_added |= !is_member && unprocessed.current.contains(name);
         }
         // If messages from before a removal come again, then so must its gap.
-        let is_removal_done = processed >= self.removal_after;
+        let is_notice_done = processed >= self.notice_after;
         StoredGroups {
             by_name,
             epoch: self.epoch.clone(),
-            has_direct_gap: self.has_direct_gap || unprocessed.has_lost(None),
-            removal_revision: if is_removal_done {
-                self.removal_revision
+            has_direct_gap: self.direct_gap.is_some() || unprocessed.has_lost(None),
+            removal_revision: if is_notice_done {
+                self.notice_revision
             } else {
                 0
             },
@@ -124,7 +149,7 @@ impl Groups {
     }
 
     /// Returns true if the session is out of the group, and probably has no permission to leave it. A group that the
-    /// application has joined does not count after a removal, because no frame says that the server has added it again.
+    /// application has joined does not count after a removal, because the server may be adding it again.
     pub fn is_out(&self, name: &GroupName) -> bool {
         let group = self.groups.get(name);
         group.is_some_and(|group| group.is_out && !group.is_joined)
@@ -132,13 +157,9 @@ impl Groups {
 
     /// Reports that direct messages may be missing, if that is due.
     pub fn report_direct_gap(&mut self, session: &mut Session) {
-        if self.has_direct_gap {
-            self.has_direct_gap = false;
+        if let Some(reason) = self.direct_gap.take() {
             session.is_dirty = true;
-            session.emit(Event::Gap {
-                group: None,
-                error: None,
-            });
+            session.report_gap(None, reason, None);
         }
     }
 
@@ -152,8 +173,10 @@ impl Groups {
     pub fn on_connected(&mut self, fields: Option<&PositionFields>, named: &[GroupName]) {
         let opened = fields.and_then(|fields| Place::of_position(&fields.position));
         self.epoch = opened.as_ref().map(|opened| opened.epoch.clone());
-        for group in self.groups.values_mut() {
-            group.is_named = false;
+        for (name, group) in &mut self.groups {
+            if std::mem::take(&mut group.is_named) {
+                self.formerly_named.insert(name.clone());
+            }
             group.is_added = false;
             if let Some(opened) = &opened {
                 // An older copy of the log has been put back, and will use these revisions for other messages.
@@ -168,7 +191,9 @@ impl Groups {
             group.is_out = false;
             // Without a place or metadata, a rejoin would have nothing to restore.
             if group.place.is_none() && !group.is_joined {
-                group.has_gap |= group.state == State::Behind;
+                if group.state == State::Behind {
+                    group.note_gap(GapReason::Session);
+                }
                 group.state = State::default();
                 group.place.clone_from(&first_place);
             }
@@ -177,21 +202,23 @@ impl Groups {
 
     /// Reports the lost session's groups that the new session is not in, and won't rejoin.
     pub fn report_lost_groups(&mut self, session: &mut Session) {
+        let formerly_named = std::mem::take(&mut self.formerly_named);
         let mut lost_count = 0;
         self.groups.retain(|name, group| {
             if group.is_member() || session.is_joining_or_leaving(name) {
                 return true;
             }
             if group.state == State::Behind {
-                report_gap(session, name, Some(out_error(NOT_NAMED)));
-                *group = Group {
-                    has_gap: true,
-                    is_out: true,
-                    ..Group::default()
+                let (reason, message) = if formerly_named.contains(name) {
+                    (GapReason::Permission, NOT_NAMED)
+                } else {
+                    (GapReason::Session, SESSION_ENDED)
                 };
+                session.report_gap(Some(name), reason, Some(out_error(message)));
+                *group = Group::lost(reason);
             }
-            lost_count += usize::from(group.has_gap);
-            group.has_gap && lost_count <= LOST_GROUPS_MAX
+            lost_count += usize::from(group.gap.is_some());
+            group.gap.is_some() && lost_count <= LOST_GROUPS_MAX
         });
     }
 
@@ -203,24 +230,35 @@ impl Groups {
         }
     }
 
+    /// Handles an `added` frame. No rejoin follows from it, but the loss of the session is now a gap with an error.
+    pub fn on_added(&mut self, session: &mut Session, names: &[GroupName], revision: u64) {
+        if !self.note_notice(session, revision) {
+            return;
+        }
+        for name in names {
+            let group = self.entry(name);
+            group.on_seen();
+            if matches!(group.state, State::Reading { .. }) {
+                report_pending_gap(session, name, group);
+            }
+        }
+    }
+
     /// Handles a `removed` frame. A group that the application has joined stays a member for the next session.
     pub fn on_removed(&mut self, session: &mut Session, names: &[GroupName], revision: u64) {
-        if revision <= self.removal_revision {
+        if !self.note_notice(session, revision) {
             return;
         }
         let largest = session.protocol.largest_sequence_id();
-        self.removal_revision = revision;
-        self.removal_after = largest;
-        session.is_dirty = true;
         let lost = self.groups.values().filter(|group| group.is_out);
         let mut lost_count = lost.count();
         for name in names {
-            report_gap(session, name, Some(out_error(REMOVED)));
+            session.report_gap(Some(name), GapReason::Removal, Some(out_error(REMOVED)));
             let group = self.entry(name);
             lost_count += usize::from(!group.is_out);
             group.is_added = false;
             group.is_out = true;
-            group.has_gap = true;
+            group.gap = Some(GapReason::Removal);
             // A rejoin would undo the removal.
             if group.state == State::Behind {
                 group.state = State::Reading { after: largest };
@@ -229,6 +267,17 @@ impl Groups {
                 self.forget(session, name);
             }
         }
+    }
+
+    /// Returns false if an `added` or `removed` frame is a repeat.
+    fn note_notice(&mut self, session: &mut Session, revision: u64) -> bool {
+        if revision <= self.notice_revision {
+            return false;
+        }
+        self.notice_revision = revision;
+        self.notice_after = session.protocol.largest_sequence_id();
+        session.is_dirty = true;
+        true
     }
 
     /// Returns true if a received message goes to the application, and then advances its group's place.
@@ -284,7 +333,7 @@ impl Groups {
             Err(error) => {
                 if !group.is_member() && group.state == State::Behind {
                     self.lose(session, name, error.clone());
-                } else if !group.is_member() && !group.is_added && !group.has_gap {
+                } else if !group.is_member() && !group.is_added && group.gap.is_none() {
                     self.forget(session, name);
                 }
                 return self.catch_up(session);
@@ -342,11 +391,11 @@ impl Groups {
         for name in std::mem::take(&mut self.recently_left) {
             let is_new = !self.groups.contains_key(&name);
             if is_new && outside_count >= LOST_GROUPS_MAX {
-                report_gap(session, &name, None);
+                session.report_gap(Some(&name), GapReason::Doubt, None);
                 continue;
             }
             outside_count += usize::from(is_new);
-            self.entry(&name).has_gap = true;
+            self.entry(&name).note_gap(GapReason::Doubt);
         }
     }
 
@@ -366,9 +415,9 @@ impl Groups {
     /// because messages that were received stay in memory, and still reach the application. A group that the server has
     /// added gets its rejoin only if the next session's token names it.
     pub fn on_session_lost(&mut self) {
-        self.has_direct_gap = true;
-        self.removal_revision = 0;
-        self.removal_after = 0;
+        self.direct_gap.get_or_insert(GapReason::Session);
+        self.notice_revision = 0;
+        self.notice_after = 0;
         for group in self.groups.values_mut() {
             if group.is_member() || group.is_added {
                 group.is_out = false;
@@ -376,7 +425,7 @@ impl Groups {
                 group.asked_after = 0;
             } else {
                 *group = Group {
-                    has_gap: group.has_gap,
+                    gap: group.gap,
                     is_out: group.is_out,
                     ..Group::default()
                 };
@@ -453,9 +502,9 @@ impl Groups {
     fn lose(&mut self, session: &mut Session, name: &GroupName, error: Error) {
         self.forget(session, name);
         let group = self.entry(name);
-        group.has_gap = true;
+        group.gap = Some(GapReason::Permission);
         group.is_out = true;
-        report_gap(session, name, Some(error));
+        session.report_gap(Some(name), GapReason::Permission, Some(error));
     }
 
     /// Ends the membership of a group. Its entry stays if another join needs it, or if this session has rejoined the group
@@ -472,18 +521,20 @@ impl Groups {
         let has_next_request = session.is_joining_or_leaving(name);
         // After a resume, the messages of the next join can arrive before this ack. In any state but `Reading`, the
         // client has dropped those messages.
-        let may_have_missed = old.has_gap || !matches!(old.state, State::Reading { .. });
+        let may_have_missed = old.gap.is_some() || !matches!(old.state, State::Reading { .. });
         if may_repeat || has_next_request {
             let group = self.entry(name);
             group.state = State::Reading { after };
             group.place = old.place;
-            group.has_gap |= has_next_request && may_have_missed;
+            if has_next_request && may_have_missed {
+                group.note_gap(old.gap.unwrap_or(GapReason::Doubt));
+            }
         }
     }
 
     fn entry(&mut self, name: &GroupName) -> &mut Group {
         self.groups.entry(name.clone()).or_insert_with(|| Group {
-            has_gap: self.has_foreign_watermark,
+            gap: self.first_gap,
             ..Group::default()
         })
     }
@@ -498,16 +549,10 @@ impl Groups {
 }
 
 fn report_pending_gap(session: &mut Session, name: &GroupName, group: &mut Group) {
-    if group.has_gap {
-        group.has_gap = false;
+    if let Some(reason) = group.gap.take() {
         session.is_dirty = true;
-        report_gap(session, name, None);
+        session.report_gap(Some(name), reason, None);
     }
-}
-
-fn report_gap(session: &mut Session, name: &GroupName, error: Option<Error>) {
-    let group = Some(name.clone());
-    session.emit(Event::Gap { group, error });
 }
 
 /// Returns the error of a gap for which the gateway has sent none.

@@ -173,6 +173,7 @@ impl Notices {
             Event::Gap {
                 group: Some(group),
                 error,
+                ..
             } => Some(match error {
                 Some(error) => format!("no longer in {group}: {error}"),
                 None => format!("messages of {group} may be missing"),
