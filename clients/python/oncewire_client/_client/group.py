@@ -17,6 +17,7 @@ import re
 from dataclasses import dataclass
 
 from .inbox import Inbox
+from .inbox_rows import GapReason
 from .place import Place
 from .wire import Frame
 
@@ -93,6 +94,10 @@ class Group:
     """
     is_leave_done: bool = False
     """In `LEFT`, true once the session is out. A later message is the server's doing."""
+    gap_reason: GapReason | None = None
+    """Why the next gap would come. With "doubt", no continuation cancels that gap."""
+    last_dropped: int = 0
+    """The sequence id of the last message that was dropped for lack of an ack."""
 
     def __post_init__(self) -> None:
         """Restores the types that JSON has lost."""
@@ -140,27 +145,33 @@ class Group:
             seen = max(self.place, self.joined_at)
         return f"{self.rewind or self.start}~{seen}"
 
-    def on_session_lost(self) -> None:
-        self.interrupt()
+    def on_session_lost(self, has_tombstone: bool) -> None:
+        self.interrupt("session")
         if self.unanswered_joins and self.rewind:
             self.has_lost_rewind = True
         elif self.unanswered_joins:
             self.state = State.INTERRUPTED
+            self.gap_reason = self.gap_reason or "session"
         self.unanswered_joins = 0
+        if self.state is State.INTERRUPTED and not has_tombstone:
+            # The hub's storage may have been rolled back, and its positions used again.
+            self.gap_reason = "doubt"
 
     def on_new_session(self, position: Place) -> None:
         self.drop_through = 0
+        self.last_dropped = 0
         if self.state is State.LEFT and self.wish is not Wish.LEAVE:
             self.state = State.NEW
         if self.start and not self.start.is_before(position):
             # The hub's storage was rolled back, so it uses these revisions again.
             self._forget_place()
 
-    def interrupt(self) -> None:
+    def interrupt(self, reason: GapReason) -> None:
         if self.state in (State.LIVE, State.REWINDING):
             self.state = State.INTERRUPTED
+            self.gap_reason = reason
 
-    def on_removed(self, inbox: Inbox) -> None:
+    def on_removed(self, inbox: Inbox, reason: GapReason) -> None:
         """The session is out of the group, and no message from before that will come."""
         if self.state is State.LEFT or self.is_removed:
             return
@@ -168,7 +179,8 @@ class Group:
             self.rewind = None
         self.state = State.INTERRUPTED
         self.is_removed = True
-        inbox.add_removal(self.name)
+        self.gap_reason = reason
+        inbox.add_removal(self.name, reason)
 
     def enter(self, inbox: Inbox) -> None:
         """The session is in the group, and no rewind will bring what it has missed."""
@@ -180,12 +192,13 @@ class Group:
     def on_awaited_ack(self, ack: Frame, inbox: Inbox) -> None:
         """Takes the ack of the join for which `awaits_ack` was true."""
         has_asked_for_messages = self.rewind or self.state is State.INTERRUPTED
-        # An earlier join may have brought messages, which were dropped for lack of its ack.
-        has_dropped = self.state is State.LEFT and self.unanswered_joins > 0
         is_incomplete = has_asked_for_messages and not ack.get("complete")
         was_out = self.is_removed or self.owes_gap
-        if has_dropped or is_incomplete or was_out or self._falls_short(ack):
+        if was_out or self.gap_reason == "doubt" or self._has_dropped_new(ack):
             self._add_gap(inbox)
+        elif is_incomplete or self._falls_short(ack):
+            self._add_gap(inbox, "rewind" if self.rewind else None)
+        self.gap_reason = None
         self.has_lost_rewind = False
         self.drop_through = ack.get("rewoundAfter", 0)
         self.state = State.LIVE
@@ -202,10 +215,18 @@ class Group:
         elif self.rewind and self.place:
             # An empty rewind does not bring the messages that were dropped for it.
             self.rewind = None
-            self.interrupt()
+            self.interrupt("rewind")
         elif not ack["rewound"]:
             self.rewind = None
             self.place = self.joined_at
+
+    def _has_dropped_new(self, ack: Frame) -> bool:
+        """True unless each dropped message is from before the join, or is in its rewind."""
+        if self.state is State.LEFT and self.unanswered_joins > 0:
+            # An earlier join may have brought it.
+            return True
+        rewound_after: int = ack.get("rewoundAfter", self.last_dropped)
+        return self.last_dropped > rewound_after
 
     def _falls_short(self, ack: Frame) -> bool:
         """True if the rewind may not reach back to its first try, whose ack was lost.
@@ -237,12 +258,14 @@ class Group:
         if self.rewind:
             self.rewind = None
             self.state = State.INTERRUPTED
+            self.gap_reason = "permission"
 
     def on_refused(self, inbox: Inbox) -> None:
         is_reported = self.is_removed or self.owes_gap
         if self.state is State.INTERRUPTED and not is_reported:
             # Unlike after a removal, the next reader raises too, or else catches up.
-            inbox.add_removal(self.name)
+            inbox.add_removal(self.name, "permission")
+            self.gap_reason = "permission"
             self.owes_gap = True
         self.unanswered_joins = 0
         if self.rewind:
@@ -252,8 +275,9 @@ class Group:
             self.wish = Wish.REFUSED
         self.rewind = None
 
-    def on_dropped(self) -> None:
-        """A message was dropped because of `awaits_ack`."""
+    def on_dropped(self, sequence_id: int) -> None:
+        """A message was dropped because of `awaits_ack`. That ack must account for it."""
+        self.last_dropped = sequence_id
         if self.state is State.LEFT and self.is_leave_done:
             # The server has added the session again, and no rewind will ask for this.
             self.owes_gap = True
@@ -288,18 +312,19 @@ class Group:
         kept = [place for place in waiting if place]
         oldest = kept[0] if kept else self.place
         if first is None or oldest.is_before(first):
-            self.interrupt()
+            self.interrupt("rewind")
             return False
         self.place = None
         inbox.clear(self.name)
         if None in waiting:
             # The rewind brings back neither a gap nor a message that history does not keep.
-            inbox.add_gap(self.name)
+            inbox.add_gap(self.name, "rewind")
         return True
 
-    def _add_gap(self, inbox: Inbox) -> None:
+    def _add_gap(self, inbox: Inbox, reason: GapReason | None = None) -> None:
         """Adds the gap with which the session is back in the group."""
-        inbox.add_gap(self.name)
+        inbox.add_gap(self.name, reason or self.gap_reason or "doubt")
+        self.gap_reason = None
         self.is_removed = False
         self.owes_gap = False
 

@@ -88,7 +88,7 @@ class Groups:
         if is_new_wish or group.is_removed:
             self._ask_anew(name)
             if group.rewind:
-                group.interrupt()
+                group.interrupt("rewind")
 
     def leave(self, name: str) -> None:
         group = self._edit(name)
@@ -136,10 +136,10 @@ class Groups:
             elif self._may_have_left(name):
                 # The application may have read those messages before it left.
                 group.place = group.place or position
-                self._inbox.add_gap(name)
+                self._inbox.add_gap(name, "rewind")
         for name, group in self._groups.items():
             if group.is_added_by_server and name not in frame["groups"]:
-                group.on_removed(self._inbox)
+                group.on_removed(self._inbox, "session")
             # A removal lasts only as long as its session.
             if group.is_removed and group.wish is Wish.JOIN:
                 self._due.add(name)
@@ -170,10 +170,19 @@ class Groups:
             if is_member:
                 self._note_who_added(group)
             if name in interrupted or not is_member:
-                group.interrupt()
+                group.interrupt("permission")
             if group.needs_request(is_member and name in self._named):
                 self._due.add(name)
             if is_member and not self._awaits_ack(group):
+                group.enter(self._inbox)
+
+    def on_added(self, names: list[str]) -> None:
+        for name in names:
+            self._members.add(name)
+            self._awaiting_removal.discard(name)
+            group = self._edit(name)
+            if not self._awaits_ack(group):
+                self._note_who_added(group)
                 group.enter(self._inbox)
 
     def on_removed(self, names: list[str]) -> None:
@@ -182,9 +191,9 @@ class Groups:
             self._awaiting_removal.discard(name)
             group = self._edit(name)
             if group.wish is Wish.JOIN and not group.is_added_by_server:
-                # No frame says that the server has added the session again.
+                # The server may be adding the session again.
                 self._possible_members.add(name)
-            group.on_removed(self._inbox)
+            group.on_removed(self._inbox, "removal")
 
     def on_quiet_socket(self) -> None:
         """A `removed` that is still awaited will not come. An older gateway sends none,
@@ -206,7 +215,7 @@ class Groups:
         may bring messages from before a leave, and only history could tell which.
         """
         for name in self._rejoined:
-            self._edit(name).interrupt()
+            self._edit(name).interrupt("doubt")
         self._rejoined.clear()
 
     def on_session_lost(self, tombstone: Frame | None) -> None:
@@ -217,7 +226,7 @@ class Groups:
         self._rejected.clear()
         for name in list(self._groups):
             group = self._edit(name)
-            group.on_session_lost()
+            group.on_session_lost(tombstone is not None)
             has_request = group.wish in (Wish.JOIN, Wish.LEAVE)
             if group.state is State.LEFT and not has_request:
                 self._forget(group)
@@ -384,7 +393,7 @@ class Groups:
         group = self._edit(message["group"])
         self._members.add(group.name)
         if self._awaits_ack(group):
-            group.on_dropped()
+            group.on_dropped(message["sequenceId"])
             return False
         self._note_who_added(group)
         epoch, _, _ = self._position.partition(".")

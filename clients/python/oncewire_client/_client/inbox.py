@@ -2,11 +2,10 @@
 reported in its place, and survives a crash.
 """
 
-import uuid
 from collections import defaultdict, deque
 
 from .answer import Answer
-from .inbox_rows import REMOVAL, Entry, rows_in
+from .inbox_rows import REMOVAL, Entry, GapReason, key_of_gap, rows_in
 from .store import Store
 from .wire import Frame, parse_message
 
@@ -53,11 +52,11 @@ class Inbox:
         """
         return parse_message(entry.frame, self._parsed.pop(entry.key, None))
 
-    def add_gap(self, name: str) -> None:
-        self._arrivals[name].append((uuid.uuid4().hex, None))
+    def add_gap(self, name: str, reason: GapReason) -> None:
+        self._arrivals[name].append((key_of_gap(reason), None))
 
-    def add_removal(self, name: str) -> None:
-        self._arrivals[name].append((REMOVAL + uuid.uuid4().hex, None))
+    def add_removal(self, name: str, reason: GapReason) -> None:
+        self._arrivals[name].append((key_of_gap(reason, REMOVAL), None))
 
     def has_unread(self, name: str) -> bool:
         return name in self._arrivals or self.first(name) is not None

@@ -3,15 +3,20 @@
 import contextlib
 import uuid
 from collections import defaultdict, deque
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, cast
 
 from .store import FileStore, Store
 
 # One query fetches a reader's next entries, until it has this many or this size.
 READ_AHEAD_MAX = 100
 READ_AHEAD_BYTES = 64 * 1024
-# The key of a gap begins with this if the session is out of the group from there on.
-REMOVAL = "removal."
+# The key of a gap is `KIND.REASON.RANDOM`. With this kind, the session is out of the group
+# from there on.
+REMOVAL = "removal"
+
+GapReason = Literal[
+    "session", "removal", "permission", "restart", "overflow", "rewind", "doubt"
+]
 
 
 class Entry(NamedTuple):
@@ -25,7 +30,17 @@ class Entry(NamedTuple):
 
     @property
     def is_removal(self) -> bool:
-        return self.frame is None and self.key.startswith(REMOVAL)
+        return self.frame is None and self.key.startswith(f"{REMOVAL}.")
+
+    @property
+    def gap_reason(self) -> GapReason:
+        """A damaged message has none in its key, and nor has a gap of an earlier release."""
+        parts = self.key.split(".")
+        return cast(GapReason, parts[1]) if len(parts) == 3 else "doubt"
+
+
+def key_of_gap(reason: GapReason, kind: str = "gap") -> str:
+    return f"{kind}.{reason}.{uuid.uuid4().hex}"
 
 
 class Rows(Protocol):
@@ -192,4 +207,4 @@ class FileRows:
 
 
 def _gap_before(name: str, number: int, start: int) -> Entry:
-    return Entry(name, number - 1, start, uuid.uuid4().hex, None)
+    return Entry(name, number - 1, start, key_of_gap("overflow"), None)

@@ -12,7 +12,7 @@ from .._threads import blocking, run_blocking
 from .answer import Answer
 from .caller import Caller, deadline_after
 from .inbox import DIRECT
-from .inbox_rows import Entry
+from .inbox_rows import Entry, GapReason
 from .wire import Frame
 
 OnGap = Callable[[], object]
@@ -160,6 +160,14 @@ class AsyncReader:
         then stays open. It is also `True` if the client has lost its permission, and
         the reader then raises `Refused`. When the client is in the group again, a gap
         with `False` follows.
+        """
+        self.gap_reason: GapReason | None = None
+        """The cause of the latest gap, for logs and metrics, or `None` before the first.
+
+        It is `"session"` after a lost session, `"removal"` if your server has removed the
+        client, `"permission"` if the client has lost its permission, `"overflow"` if too
+        many messages were unread, `"rewind"` if history lacks a part of a rewind, and
+        `"doubt"` if the client can't prove that nothing is missing.
         """
         self._caller = caller
         self._session = caller.engine.session
@@ -345,6 +353,7 @@ class AsyncReader:
     async def _report_gap(self, gap: Entry) -> None:
         self._session.warn_of_gap(gap)
         self.is_removed = gap.is_removal
+        self.gap_reason = gap.gap_reason
         self.gaps += 1
         if self._on_gap and inspect.isawaitable(result := self._on_gap()):
             await result
@@ -418,6 +427,17 @@ class Reader:
         with `False` follows.
         """
         return self._async.is_removed
+
+    @property
+    def gap_reason(self) -> GapReason | None:
+        """The cause of the latest gap, for logs and metrics, or `None` before the first.
+
+        It is `"session"` after a lost session, `"removal"` if your server has removed the
+        client, `"permission"` if the client has lost its permission, `"overflow"` if too
+        many messages were unread, `"rewind"` if history lacks a part of a rewind, and
+        `"doubt"` if the client can't prove that nothing is missing.
+        """
+        return self._async.gap_reason
 
     def get(self, timeout: float | None = None) -> ReceivedMessage:
         """Marks the previous message as processed, and waits for the next message.

@@ -66,7 +66,7 @@ class State:
     token has taken away for a while, if the answer to that token was lost.
     """
     removed_revision: int = 0
-    """The `revision` of the last `removed`, a frame that each resume may bring again."""
+    """The `revision` of the last `added` or `removed`, which each resume may bring again."""
 
 
 class Session:
@@ -141,9 +141,8 @@ class Session:
                 self._on_connected(frame)
             case "system", "renewed":
                 self._on_renewed(frame)
-            case "system", "removed" if frame["revision"] > self.state.removed_revision:
-                self.state.removed_revision = frame["revision"]
-                self.groups.on_removed(frame["groups"])
+            case "system", "added" | "removed":
+                self._on_notice(frame)
             case "pong", _:
                 # The link pings only a socket that has been quiet for a while.
                 self.groups.on_quiet_socket()
@@ -223,7 +222,7 @@ class Session:
         if lost.keys and lost.user != frame.get("userId"):
             raise AccessDenied("The new session has another user than the store.")
         if lost.keys:
-            self.inbox.add_gap(DIRECT)
+            self.inbox.add_gap(DIRECT, "session")
         self.state = State(
             client_id=lost.client_id,
             owner=lost.owner,
@@ -251,6 +250,15 @@ class Session:
         self.groups.on_attached(
             frame["groups"], frame["named"], interrupted, has_token_taken_groups
         )
+
+    def _on_notice(self, frame: Frame) -> None:
+        if frame["revision"] <= self.state.removed_revision:
+            return
+        self.state.removed_revision = frame["revision"]
+        if frame["event"] == "added":
+            self.groups.on_added(frame["groups"])
+        else:
+            self.groups.on_removed(frame["groups"])
 
     def _on_ack(self, ack: Frame) -> None:
         error = ack.get("error", {}).get("name")
