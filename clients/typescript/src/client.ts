@@ -239,8 +239,8 @@ export class OncewireClient {
    * You can call `group` before `start`, and several times for the same group.
    * If the gateway refuses the join, the handle's loop throws. Handles are not
    * saved in the client's store. After a restart, call `group` again, and pass
-   * `rewind` to get earlier messages. Without `rewind`, a client with a
-   * `fileStore` then reports a gap.
+   * `rewind` to get earlier messages. Without `rewind`, the handle then begins
+   * with a gap.
    *
    * @typeParam Json - The type that you expect in `message.data.json`.
    *
@@ -408,8 +408,8 @@ export class OncewireClient {
    * messages. With `acknowledge: "processed"`, the client does not set unread
    * messages aside like this, so you must read them.
    *
-   * With a `fileStore`, a message that your loop was handling at a crash comes
-   * again. See {@link ClientOptions.acknowledge | acknowledge}.
+   * With a `fileStore`, a message that your loop was handling at a crash or at
+   * its end comes again. See {@link ClientOptions.acknowledge | acknowledge}.
    *
    * To learn of messages that the client has missed, listen for the event
    * {@link ClientEvents.gap | gap}.

@@ -17,7 +17,7 @@ export {
 export type { Metadata, StreamPosition } from "./wire/frames.js";
 export type * as Frames from "./wire/public_frames.js";
 export type { Group } from "./groups/group.js";
-export type { Gap } from "./groups/gaps.js";
+export type { Gap, GapReason } from "./groups/gaps.js";
 export type { JoinOptions } from "./groups/join.js";
 export type {
   Backlog,

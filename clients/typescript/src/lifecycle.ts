@@ -273,7 +273,7 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
   }
 
   onFrame(frame: Downstream, bytes: number): void {
-    const { events, renewal, inbox, groups, router } = this.parts;
+    const { events, inbox, router } = this.parts;
     const repeat = frame.type === "message" && inbox.isRedelivery(frame);
     const shown =
       "reconnectionToken" in frame
@@ -281,12 +281,18 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
         : frame;
     events.emit("frame", { direction: "received", frame: shown, repeat });
     if (this.#state === "stopped") return;
+    if (frame.type === "system") this.#onSystemFrame(frame);
     router.onFrame(frame, bytes);
-    if (frame.type !== "system") return;
+  }
+
+  #onSystemFrame(frame: Extract<Downstream, { type: "system" }>): void {
+    const { renewal, groups } = this.parts;
     if (frame.event === "connected") this.#onConnected(frame);
     if (frame.event === "renewed") renewal.onRenewed(frame);
-    if (frame.event === "removed" && groups.isNewRemoval(frame.revision)) {
-      for (const group of frame.groups) renewal.setMember(group, false);
+    if (frame.event !== "added" && frame.event !== "removed") return;
+    if (!groups.isNew(frame)) return;
+    for (const group of frame.groups) {
+      renewal.setMember(group, frame.event === "added");
     }
   }
 
@@ -309,19 +315,10 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
     inbox.onSession();
     // A watermark must name a session that the store knows.
     router.holdUntil(journal.flush());
-    if (!this.#continuesGroups) groups.startOver();
     groups.onNewSession(frame);
     this.#greeting = { position, rewound, complete };
     renewal.onSession(url);
     this.#attach();
-  }
-
-  /**
-   * Whether a new session continues the groups of the lost one. If `start` finds
-   * it lost, only a consumer does. Others report gaps, and join as at the first start.
-   */
-  get #continuesGroups(): boolean {
-    return this.#hasAttached || this.parts.settings.acknowledge === "processed";
   }
 
   /**
@@ -389,7 +386,10 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
     const { code, reason, status } = end;
     if (code === CLOSE_TOKEN_REFUSED) groups.onMessagesOvertaken();
     if (code === CLOSE_SESSION_ENDED && !tombstones.mustAsk(end)) {
-      this.onSessionLost(reason, end.tombstone);
+      // A session that has left no tombstone may be newer than the gateway's storage.
+      const { tombstone } = end;
+      const cause = tombstones.firstReason ?? reason;
+      this.#loseSession(cause, tombstone, tombstone !== undefined);
     }
     if (isRefusal(status) && urls.isRefusalFinal) {
       this.onRefused(new HandshakeError(status, reason));
@@ -398,7 +398,17 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
     }
   }
 
-  onSessionLost(reason: string, tombstone?: Tombstone): void {
+  /** The client has ended the session itself. */
+  onSessionLost(reason: string): void {
+    this.#loseSession(reason, undefined, true);
+  }
+
+  /** See `Membership.onSessionLost` for `isVerified`. */
+  #loseSession(
+    reason: string,
+    tombstone: Tombstone | undefined,
+    isVerified: boolean,
+  ): void {
     const { events, session, renewal, requests } = this.parts;
     const { tombstones, inbox, groups, watchers, streams } = this.parts;
     const connectionId = session.current?.connectionId;
@@ -411,12 +421,10 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
     const inputs = failed.flatMap(({ input }) => input ?? []);
     // An input that came again could have its effect twice.
     for (const { watermark } of inputs) inbox.onCommitted(watermark);
-    const dropped = inbox.onSessionLost();
     const names = groups.names;
-    for (const { group } of inputs) {
-      if (group !== undefined) groups.onInputUnknown(group);
-    }
-    groups.onSessionLost(dropped > 0);
+    groups.onSessionLost(isVerified);
+    const dropped = inbox.onSessionLost();
+    for (const { group } of inputs) groups.onMissed(group, "doubt");
     streams.closeAll(new SessionLostError());
     watchers.onSessionLost();
     // The store is written only after this function, so a crash can repeat the

@@ -74,8 +74,9 @@ export interface ClientOptions {
    *
    * The default is `"received"`, except with a `fileStore`. The client then
    * acknowledges a message when a loop over `messages()` asks for the next
-   * message, or ends. After a crash, an unacknowledged message comes again,
-   * with {@link Message.redelivered | redelivered} set.
+   * message. After a crash, or if the loop ends first, the message comes again,
+   * with {@link Message.redelivered | redelivered} set. So call
+   * `message.processed()` before a `break`.
    */
   acknowledge?: "received" | "processed";
   /**
@@ -413,7 +414,9 @@ export interface ClientEvents {
   sessionLost: SessionLost;
   /**
    * Messages may be missing, so reload their data from your server. The event
-   * comes before any later message, so you miss nothing if you reload now.
+   * comes before any later message, so you miss nothing if you reload now. If
+   * your loop has yet to finish earlier messages of the group, the event comes
+   * again after them.
    *
    * - With a `group`, the event concerns that group.
    * - With an `error` too, the client is no longer in the group. If the group
@@ -427,9 +430,8 @@ export interface ClientEvents {
    * `acknowledge: "processed"`. After a restart, the client may report the same
    * gap again. Without a listener, the client logs a warning.
    *
-   * With `acknowledge: "processed"`, the gap stays in the client's store until
-   * the promises that your listeners return have resolved. New messages don't
-   * wait for those promises.
+   * A gap of `messages()` stays in the client's store until the promises that
+   * your listeners return have resolved. New messages don't wait for them.
    */
   gap: Gap;
   /**

@@ -88,7 +88,7 @@ export class Parts {
       onBacklog: (backlog) => this.events.emit("backlog", backlog),
       clientId: () => this.session.clientId,
       onSkipped: (places) => this.groups.skipTo(places),
-      onDropped: () => this.groups.onMessagesDropped(),
+      onDropped: (group, reason) => this.groups.onMissed(group, reason),
     });
     this.groups = this.#newGroups();
     this.joinRetries = new JoinRetries(

@@ -67,7 +67,7 @@ export class Reporter {
   }
 
   /** With `isShown`, a hook or a watch has shown the gap. */
-  onGap(gap: Gap, isShown = false): Promise<unknown> {
+  onGap(gap: Gap, isShown: boolean): Promise<unknown> {
     if (!isShown) this.#events.warnIfUnheard("gap", warningOf(gap));
     return this.#events.emitAndWait("gap", gap);
   }

@@ -1,6 +1,7 @@
 /** Opens the store, and gives each part what the previous client has left there. */
 import { optional } from "./base/async.js";
 import { ORPHANS_KEY } from "./groups/inbox.js";
+import { upgradeGroups } from "./groups/upgrade.js";
 import { parseWatermark } from "./groups/watermark.js";
 import type { ClientUrl } from "./link/client_url.js";
 import type * as Api from "./options.js";
@@ -20,7 +21,7 @@ export async function restore(
 ): Promise<Omit<Api.StartResult, "resumed">> {
   const { settings, journal, session, renewal, urls } = parts;
   const { requests, inbox, groups, streams, subscriptions, router } = parts;
-  const content = await journal.open();
+  const content = await journal.open(upgradeGroups);
   const stored = await session.keepIfOwn(content, () => owner.firstUrl());
   // It is read only now, because until the store was locked, another process
   // could have advanced it.
@@ -35,13 +36,12 @@ export async function restore(
   inbox.restore(stored, hasSession);
   const restored = requests.restore(stored, hasSession);
   const writers = streams.restore(stored, restored);
-  // A page that reloads has lost what its handles had read, and loads it anew.
-  if (settings.store.isOnDisk) groups.noteEndedHandles(stored);
   groups.restore(stored, restored);
   subscriptions.restore(stored);
   if (watermark) takeWatermark(parts, owner, watermark);
-  if (session.current) groups.onRestored(stored);
-  else groups.onSessionLost(false);
+  const isLate = settings.acknowledgesLate || settings.acknowledge === "processed";
+  if (session.current) groups.onRestored(stored, isLate && !inbox.hasDropped);
+  else groups.onSessionLost(true);
   journal.set(ORPHANS_KEY, undefined);
 
   for (const { input, result } of restored) {
@@ -75,6 +75,5 @@ function takeWatermark(
   void session.end();
   owner.onSessionLost("the watermark is from another store");
   session.forget();
-  groups.clear();
-  groups.gaps.onDirectLost();
+  groups.onStoreLost();
 }

@@ -5,20 +5,14 @@
 import { Backpressure, type BackpressureOwner } from "./backpressure.js";
 import { ignore, sleep } from "./base/async.js";
 import { LONG_AGO, type Moment } from "./base/clock.js";
-import type { Groups, Removal } from "./groups/groups.js";
+import type { Groups, Notice } from "./groups/groups.js";
 import type { Backlog, GroupMessage, Inbox } from "./groups/inbox.js";
 import { formatPosition } from "./groups/place.js";
-import type { Request } from "./requests/request.js";
+import { isJoinOrLeave, type Request } from "./requests/request.js";
 import type { Requests } from "./requests/requests.js";
 import type { Streams } from "./streams/streams.js";
 import { toEnvelope } from "./translator.js";
-import type {
-  Downstream,
-  MessageFrame,
-  RemovedFrame,
-  Response,
-  Upstream,
-} from "./wire/frames.js";
+import type { Downstream, MessageFrame, Response } from "./wire/frames.js";
 import { frameToJson } from "./wire/json.js";
 import type { Subscriptions } from "./workers/subscriptions.js";
 
@@ -33,10 +27,13 @@ const LOGGED = [
 
 /** A message as it was read from the socket. */
 interface Arrival {
+  type: "message";
   frame: MessageFrame;
   bytes: number;
   loggedAfter: Moment;
 }
+
+type AckFrame = Extract<Downstream, { type: "ack" }>;
 
 export interface Parts {
   readonly requests: Requests;
@@ -49,9 +46,15 @@ export interface Parts {
 export class Router {
   readonly #parts: Parts;
   readonly #backpressure: Backpressure;
-  /** The messages from the first one that waits for a join's ack. */
-  #waiting: (Arrival | Removal)[] = [];
+  /**
+   * The messages from the first one that has to wait. What changes the session's
+   * groups waits among them, to keep its order.
+   */
+  #waiting: (Arrival | Notice | AckFrame)[] = [];
   #waitingBytes = 0;
+  #waitingAcks = 0;
+  /** While an ack is handled ahead of its turn, the last message before it. */
+  #overtakenId = 0;
   /** The number of promises for which all messages wait. */
   #holds = 0;
   /**
@@ -76,13 +79,13 @@ export class Router {
 
   /** Ignores the frames that are about the session itself. */
   onFrame(frame: Downstream, bytes: number): void {
-    const { inbox, requests, streams, subscriptions } = this.#parts;
+    const { inbox, streams, subscriptions } = this.#parts;
     switch (frame.type) {
       case "message":
         if (!inbox.isRedelivery(frame)) this.#admit(frame, bytes);
         return this.#routeWaiting();
       case "ack":
-        requests.onAck(frame.ackId, frame);
+        this.#onAck(frame);
         return this.#routeWaiting();
       case "invokeResponse":
         return this.#onInvokeResponse(frame.invocationId, frame);
@@ -93,8 +96,8 @@ export class Router {
       case "system":
         if (frame.event === "unsubscribed") {
           subscriptions.onUnsubscribed(frame.subscription, frame.error);
-        } else if (frame.event === "removed") {
-          this.#onRemoved(frame);
+        } else if (frame.event === "added" || frame.event === "removed") {
+          this.#onNotice(frame);
         }
     }
   }
@@ -109,16 +112,8 @@ export class Router {
       }
       if (request.input) inbox.onCommitted(request.input.watermark);
     }
-    const isChange = frame.type === "joinGroup" || frame.type === "leaveGroup";
-    let lastWaitingId: number | undefined;
-    for (const item of isChange ? this.#waiting : []) {
-      if ("frame" in item) lastWaitingId = item.frame.sequenceId;
-      else if (!response.error) noteOvertaking(item, frame);
-    }
-    if (frame.type === "leaveGroup" && !response.error) {
-      groups.onLeft(frame.group, request, lastWaitingId ?? inbox.receivedId);
-    }
-    groups.onOutcome(request, response, lastWaitingId !== undefined);
+    const arrivedId = Math.max(inbox.receivedId, this.#overtakenId);
+    groups.onOutcome(request, response, arrivedId);
     streams.onOutcome(request, response);
   }
 
@@ -131,12 +126,13 @@ export class Router {
     });
   }
 
-  /** Drops the messages that wait. A resumed session sends them again. */
+  /** Drops what waits. A resume brings the messages again, and repeats the requests. */
   detach(): void {
     if (this.#backpressure.isPaused) this.#parts.groups.onMessagesOvertaken();
     this.#backpressure.onSocketEnd();
     this.#waiting = [];
     this.#waitingBytes = 0;
+    this.#waitingAcks = 0;
     this.#loggedAfter = LONG_AGO;
   }
 
@@ -153,7 +149,8 @@ export class Router {
 
   #admit(frame: MessageFrame, bytes: number): void {
     if (this.#backpressure.admit()) {
-      this.#waiting.push({ frame, bytes, loggedAfter: this.#loggedAfter });
+      const loggedAfter = this.#loggedAfter;
+      this.#waiting.push({ type: "message", frame, bytes, loggedAfter });
       this.#waitingBytes += bytes;
     } else if (frame.delivery) {
       this.#parts.subscriptions.onIgnored(frame.delivery);
@@ -175,22 +172,53 @@ export class Router {
     const { groups, inbox } = this.#parts;
     while (this.#waiting[0] && this.#holds === 0) {
       const item = this.#waiting[0];
-      if ("frame" in item && groups.awaitsAck(item.frame)) return;
+      const isBlocked = item.type === "message" && groups.awaitsAck(item.frame);
+      if (isBlocked && this.#waitingAcks === 0) return;
+      if (isBlocked || item.type === "ack") {
+        this.#routeFirstAck();
+        continue;
+      }
       this.#waiting.shift();
-      if ("frame" in item) this.#waitingBytes -= item.bytes;
-      if (!("frame" in item)) groups.onRemoved(item);
-      else if (!inbox.isRedelivery(item.frame)) this.#onMessage(item);
+      if (item.type === "system") {
+        groups.onNotice(item);
+        continue;
+      }
+      this.#waitingBytes -= item.bytes;
+      if (!inbox.isRedelivery(item.frame)) this.#onMessage(item);
     }
   }
 
-  #onRemoved({ revision, groups }: RemovedFrame): void {
+  #routeFirstAck(): void {
+    const index = this.#waiting.findIndex(({ type }) => type === "ack");
+    const [ack] = this.#waiting.splice(index, 1) as [AckFrame];
+    this.#waitingAcks--;
+    for (const item of this.#waiting.slice(0, index)) {
+      if (item.type === "message") this.#overtakenId = item.frame.sequenceId;
+    }
+    this.#parts.requests.onAck(ack.ackId, ack);
+    this.#overtakenId = 0;
+  }
+
+  #onAck(ack: AckFrame): void {
+    const { requests } = this.#parts;
+    const isAnswered = (request: Request) =>
+      request.frame.ackId === ack.ackId && isJoinOrLeave(request);
+    if (this.#waiting.length > 0 && requests.outstanding.some(isAnswered)) {
+      this.#waiting.push(ack);
+      this.#waitingAcks++;
+    } else {
+      requests.onAck(ack.ackId, ack);
+    }
+  }
+
+  #onNotice(notice: Notice): void {
     // It must follow the ignored messages, and the resume repeats it.
     if (this.#backpressure.isPaused) return;
-    if (!this.#parts.groups.isNewRemoval(revision)) return;
-    const rejoined = new Set<string>();
-    this.#waiting.push({ revision, groups: new Set(groups), rejoined });
-    // A loop that keeps up takes the earlier messages before it hears of the gap.
-    this.holdUntil(sleep(0));
+    if (!this.#parts.groups.isNew(notice)) return;
+    this.#waiting.push(notice);
+    // A loop that keeps up takes the earlier messages first, and so has one gap.
+    if (notice.event === "removed") this.holdUntil(sleep(0));
+    else this.#routeWaiting();
   }
 
   #onMessage({ frame, bytes, loggedAfter }: Arrival): void {
@@ -217,10 +245,4 @@ export class Router {
     const call = (isMismatch ? calls.find(differs) : undefined) ?? calls[0];
     if (call) requests.finish(call, response);
   }
-}
-
-/** The ack of a join or a leave is handled at once, although the removal is older. */
-function noteOvertaking(removal: Removal, frame: Upstream): void {
-  if (frame.type === "joinGroup") removal.rejoined.add(frame.group);
-  if (frame.type === "leaveGroup") removal.groups.delete(frame.group);
 }

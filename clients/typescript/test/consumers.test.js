@@ -431,7 +431,16 @@ describe("a consumer's rewind", CONCURRENT, () => {
     const key = `place/${consumer.group}`;
     const place = JSON.parse((await entriesOf(consumer.store)).get(key));
     const begun = { ...place, rewind: "100", seen: place.revision };
-    await consumer.store.write(new Map([[key, JSON.stringify(begun)]]));
+    const messages = { state: "reading", skipThrough: 0 };
+    const membership = { joinedFor: "nobody", isNamed: true, messages, rewinds: [] };
+    await consumer.store.write(
+      new Map([
+        ["version", "5"],
+        [`membership/${consumer.other}`, undefined],
+        [key, JSON.stringify(begun)],
+        [`membership/${consumer.group}`, JSON.stringify(membership)],
+      ]),
+    );
     await consumer.start();
     await consumer.send(4);
     await consumer.assertOrders(numbers(4));

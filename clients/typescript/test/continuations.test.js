@@ -56,7 +56,7 @@ test("a send with a filter does not overtake the rewind of a rejoin", async (t) 
   await until("the last message", () => textsOf(messages).includes("third"));
 
   assert.deepEqual(textsOf(messages), ["first", "third"]);
-  assert.deepEqual(client.events.gap, [{ group }]);
+  assert.deepEqual(client.events.gap, [{ group, reason: "session" }]);
 });
 
 test("a consumer's stored place does not pass an unprocessed send with a filter", async (t) => {
@@ -93,6 +93,7 @@ test("a token that is refused after a restart causes no gap", async (t) => {
   const second = clientOf(t, undefined, {
     getUrl: () => urls.pop() ?? getUrl(),
     store,
+    acknowledge: "processed",
   });
   let isRenewed = false;
   second.on("renewed", () => (isRenewed = true));

@@ -221,7 +221,8 @@ for (const way of ["join", "consumer", "token", "server"]) {
     await scene.add();
     await scene.send(3);
     await scene.logged(3);
-    assert.deepEqual(scene.log, [1, "out", "gap", 3]);
+    const restart = way === "consumer" ? [] : ["direct"];
+    assert.deepEqual(scene.log, [1, "out", ...restart, "gap", 3]);
   });
 }
 
@@ -244,7 +245,8 @@ for (const acknowledge of ["received", "processed"]) {
       await scene.add();
       await scene.send(3);
       await scene.logged(3);
-      assert.deepEqual(scene.log, ["added", "gap", 3]);
+      const restart = acknowledge === "received" ? ["direct"] : [];
+      assert.deepEqual(scene.log, [...restart, "added", "gap", 3]);
     });
   }
 }
@@ -333,7 +335,7 @@ test("with a fileStore, the message that a loop was handling at a crash comes ag
 });
 
 for (const hasEnded of [false, true]) {
-  test(`with a fileStore, the acknowledgement waits for a slower loop ${hasEnded ? "until it ends" : "across a restart"}`, async (t) => {
+  test(`with a fileStore, the acknowledgement waits for a slower loop across a restart${hasEnded ? ", also if that has ended" : ""}`, async (t) => {
     const scene = await sceneOf(t);
     const store = fileStore(await temporaryDirectory(t));
     const fast = await WAYS.join(scene, { store });
@@ -348,8 +350,7 @@ for (const hasEnded of [false, true]) {
     await scene.client.suspend();
     await scene.send(4);
     const messages = (await scene.start({ store })).messages();
-    const expected = hasEnded ? [4, undefined] : [2, true];
-    assert.deepEqual(summaryOf(await next(messages)), expected);
+    assert.deepEqual(summaryOf(await next(messages)), [2, true]);
   });
 }
 
@@ -394,9 +395,8 @@ for (const acknowledge of [undefined, "received"]) {
     const before = await WAYS.join(scene, { store, acknowledge });
     for (const json of [1, 2]) await scene.send(json);
     await scene.offline();
-    await next(before);
-    // Only the default waits for the end of the loop.
-    if (!acknowledge) await before.return();
+    await (await next(before)).processed();
+    await before.return();
     await scene.client.suspend();
     const messages = (await scene.start({ store, acknowledge })).messages();
     assert.deepEqual(summaryOf(await next(messages)), [2, undefined]);
@@ -417,8 +417,9 @@ for (const way of ["join", "token", "server"]) {
     await scene.send(3);
     await scene.logged(3);
     const groupLog = scene.log.filter((entry) => entry !== "direct");
-    const gaps = way === "server" ? ["out", "gap"] : ["gap"];
-    assert.deepEqual(groupLog, [1, ...gaps, 3]);
+    // If the server's addition comes before `messages()`, the error is void.
+    const withoutLoss = groupLog.filter((entry) => way !== "server" || entry !== "out");
+    assert.deepEqual(withoutLoss, [1, "gap", 3]);
     assert.equal(scene.log.length, groupLog.length + 1);
   });
 }

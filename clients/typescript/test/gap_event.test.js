@@ -243,7 +243,8 @@ for (const isRestarted of [false, true]) {
     }
     void scene.read(client.messages());
     await scene.logged(1);
-    assert.deepEqual(scene.log, [`Forbidden ${lost}`, `gap ${group}`, 1]);
+    const gaps = [`Forbidden ${lost}`, `gap ${group}`];
+    assert.deepEqual([scene.log.pop(), scene.log.sort()], [1, gaps]);
   });
 }
 

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, describe, test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 
 import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
@@ -168,7 +169,7 @@ describe("a lost renewed", { concurrency: true }, () => {
         () => (claims.groups = [group]),
       );
       assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
-      assert.deepEqual(scene.client.events.gap, [{ group }]);
+      assert.deepEqual(scene.client.events.gap, [{ group, reason: "permission" }]);
       await assertListHasGap(snapshot);
 
       await scene.renewAfter(() => scene.relay.cut());
@@ -194,12 +195,16 @@ describe("a lost renewed", { concurrency: true }, () => {
     claims.groups = groups;
     relay.mend();
 
+    // Like a `fileStore`, this makes the reader crash-safe.
+    afterKill.isOnDisk = true;
     const options = { getUrl, store: afterKill };
-    for (const expected of [[{ group: groups[0] }], []]) {
+    for (const expected of [[{ group: groups[0], reason: "permission" }], []]) {
       const client = await connect(t, undefined, options);
       collect(client);
       await until("the renewal", () => client.frames("system").some(isRenewed));
       assert.deepEqual(client.events.gap, expected);
+      // The store forgets a gap only once its listeners have finished.
+      await setImmediate();
       await client.suspend();
     }
   });
@@ -304,33 +309,28 @@ describe("a lost renewed", { concurrency: true }, () => {
 });
 
 describe("a handle whose join has no ack", { concurrency: true }, () => {
-  for (const isInToken of [false, true]) {
-    const why = isInToken ? "the token" : "another handle";
-    test(`counts a lost session, if ${why} has brought it messages`, async (t) => {
-      const group = `early.${isInToken}`;
-      const groups = isInToken ? [group] : [];
-      const scene = await signIn(t, { roles: [JOIN], groups });
-      const { client, relay, send } = scene;
-      if (!isInToken) await open(client, group);
-      relay.up = withoutJoins;
-      const handle = read(client.group(group));
-      const snapshot = await watchTimeline(t, client, group, 0);
-      await send(group, 1);
-      await handle.got(1);
-      const unread = client.group(group);
-      await scene.loseSession(async () => {
-        await send(group, 2);
-        relay.up = (frame) => frame;
-      });
-      await within("the joins", Promise.all([handle.ready, unread.ready]));
-      await send(group, 3);
-      assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
-      assert.equal(unread.gaps, 0);
-      await assertListHasGap(snapshot);
+  test("counts a lost session, if the token has brought it messages", async (t) => {
+    const group = "early";
+    const scene = await signIn(t, { roles: [JOIN], groups: [group] });
+    const { client, relay, send } = scene;
+    relay.up = withoutJoins;
+    const handle = read(client.group(group));
+    const snapshot = await watchTimeline(t, client, group, 0);
+    await send(group, 1);
+    await handle.got(1);
+    const unread = client.group(group);
+    await scene.loseSession(async () => {
+      await send(group, 2);
+      relay.up = (frame) => frame;
     });
-  }
+    await within("the joins", Promise.all([handle.ready, unread.ready]));
+    await send(group, 3);
+    assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
+    assert.equal(unread.gaps, 0);
+    await assertListHasGap(snapshot);
+  });
 
-  test("counts the leave of an earlier handle, whose messages it has had", async (t) => {
+  test("gets no message from before the leave of an earlier handle", async (t) => {
     const { client, hub, relay, send } = await signIn(t, { roles: [JOIN] });
     const first = await open(client, "left");
     const held = holdJoinsAndLeaves(relay);
@@ -338,7 +338,7 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     await until("the leave", () => held.length === 1);
     const second = read(client.group("left"));
     await send("left", 1);
-    await second.got(1);
+    await until("the message", () => client.frames("message").length > 0);
 
     await passOnlyLeave(relay, hub, "left");
     await send("left", 2);
@@ -346,7 +346,7 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     relay.cut();
     await within("the join", second.ready);
     await send("left", 3);
-    assert.deepEqual([await second.got(3), second.gaps], [[1, 3], 1]);
+    assert.deepEqual([await second.got(3), second.gaps], [[3], 0]);
   });
 
   test("gets no message from before a leave that has waited for another group's join", async (t) => {

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { memoryStore, StreamReader } from "oncewire-client";
+import { fileStore, memoryStore, StreamReader } from "oncewire-client";
 import { WebSocket, WebSocketServer } from "ws";
 
 import { fetchRest } from "../../../tests/tools/js/service.js";
@@ -19,6 +19,7 @@ import {
   PROTOCOLS,
   publishAll,
   serviceOf,
+  temporaryDirectory,
   unplug,
   until,
   urlOf,
@@ -237,7 +238,8 @@ test("group handles", async (t) => {
         ["kept.quiet", "lobby.busy"],
       ];
       await publishAll(producer, "kept.quiet", [1]);
-      const options = { store: memoryStore(), claims: { groups, roles: [] } };
+      const store = fileStore(await temporaryDirectory(t));
+      const options = { store, claims: { groups, roles: [] } };
       const first = await connect(t, route, options);
       await publishAll(producer, "lobby.busy", [2, 3]);
       await assertValues(collect(first), [2, 3]);
@@ -265,7 +267,7 @@ test("group handles", async (t) => {
       await until("the rejoin", () => client.rejoined.length > 0);
       assert.deepEqual(
         [client.events.gap, getUrl.mock.callCount()],
-        [[{ group: "plain" }], 2],
+        [[{ group: "plain", reason: "session" }], 2],
       );
     },
   );
@@ -284,7 +286,7 @@ test("group handles", async (t) => {
         publishAll(producer, "mixed", [2]),
       );
       await until("the rejoins", () => client.rejoined.length === 2);
-      assert.deepEqual(client.events.gap, [{ group: "mixed" }]);
+      assert.deepEqual(client.events.gap, [{ group: "mixed", reason: "session" }]);
     },
   );
 
@@ -306,7 +308,7 @@ test("group handles", async (t) => {
         await loseSession(route, client, () => publishAll(producer, busy, [1]));
         await assertValues(messages, [1]);
         await until("the rejoins", () => client.rejoined.length === 3);
-        assert.deepEqual(client.events.gap, [{ group: plain }]);
+        assert.deepEqual(client.events.gap, [{ group: plain, reason: "session" }]);
       },
     );
   }
@@ -314,10 +316,7 @@ test("group handles", async (t) => {
   await t.test(
     "a handle whose session is lost before its rewind arrives does not skip messages in silence",
     async (t) => {
-      for (const [missed, gaps] of [
-        [1, 0],
-        [5, 1],
-      ]) {
+      for (const missed of [1, 5]) {
         const [route, group] = [
           await deployment.route(),
           `kept.unrewound-${missed}`,
@@ -331,7 +330,7 @@ test("group handles", async (t) => {
           publishAll(producer, group, numbers(missed)),
         );
         await assertValues(read(handle), [missed - 1, missed]);
-        assert.equal(handle.gaps, gaps);
+        assert.equal(handle.gaps, 1);
       }
     },
   );

@@ -143,7 +143,7 @@ test("a leave and a join that overtake ignored messages cause a gap", async (t) 
   const messages = collect(reader);
   await until("the last message", () => valuesOf(messages).includes("after"));
   assert.deepEqual(valuesOf(messages.slice(-2)), ["before", "after"]);
-  assert.deepEqual(reader.events.gap, [{ group: "left" }]);
+  assert.deepEqual(reader.events.gap, [{ group: "left", reason: "doubt" }]);
 });
 
 const PAUSES = [

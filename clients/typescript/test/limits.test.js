@@ -40,6 +40,11 @@ async function setUp(t, options) {
       dataType: "text",
       data,
     });
+  peer.endSession = () => {
+    // This tombstone says nothing about the requests.
+    peer.say({ type: "system", event: "ended", knownFrom: 2 ** 40 });
+    peer.socket.close(1008);
+  };
   peer.ackIds = () => peer.frames.flatMap(({ ackId }) => ackId ?? []);
   server.on("connection", (socket, { url }) => {
     peer.socket = socket.on("error", () => {});
@@ -133,7 +138,7 @@ test("AlreadyUsed is an unknown outcome, and the request is never sent again", a
     );
   }
   assert.ok(new SessionLostError() instanceof OutcomeUnknownError);
-  peer.socket.close(1008);
+  peer.endSession();
   await until("a new session", () => client.events.connected.length === 2);
   void publish("last");
   await until("the last", () => peer.frames.at(-1).data === "last");
@@ -361,7 +366,7 @@ test("a resume that gets no renewed is given up, without a ping", async (t) => {
 test("backlog is reported at half an outbox, and a lost session's messages are dropped only at a whole one", async (t) => {
   const { client, peer } = await setUp(t);
   const loseSession = async (sessions) => {
-    peer.socket.close(1008);
+    peer.endSession();
     await until(
       "the next session",
       () => client.events.connected.length === sessions,
@@ -557,7 +562,7 @@ test("a rejoin keeps the metadata, and continues after the last part of the last
     ["e.7.2~e.11", 7, 2],
     ["e.7.2~e.11", 12, undefined],
   ]) {
-    peer.socket.close(1008);
+    peer.endSession();
     const { rewind, metadata } = await acceptJoin(peer, {
       position: "e.11",
       rewound: 2,
@@ -580,7 +585,7 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
     await Promise.all([client.join("g"), acceptJoin(peer)]);
     const messages = collect(client);
     peer.position = "e.7";
-    peer.socket.close(1008);
+    peer.endSession();
     await until("the rejoin", () => peer.ackIds().length === 2);
     // The gateway sends a rewind ahead of its ack only after a resume.
     if (ackIndex > 2) {
@@ -602,6 +607,15 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
         data: "",
         revision,
       });
+    }
+    if (ackIndex > 2) {
+      // The client has dropped a part of the rewind, and so asks for it again.
+      await until("another rejoin", () => peer.ackIds().length === 4);
+      const fields = { position: "e.11", rewound: 4, rewoundAfter: 6 };
+      peer.say({ type: "ack", ackId: peer.ackIds()[3], success: true, complete: true, ...fields });
+      for (const [index, revision] of [7, 8, 9, 10].entries()) {
+        peer.say({ type: "message", sequenceId: index + 7, group: "g", dataType: "text", data: "", revision });
+      }
     }
     await until("the last message", () => messages.at(-1)?.revision === 10);
     assert.deepEqual(
@@ -679,7 +693,7 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
   deliver(peer, 2, "a", 1);
   await until("the messages", () => before.length === 2);
   peer.position = "e.8";
-  peer.socket.close(1008);
+  peer.endSession();
   await acceptJoin(2, { position: "e.9", rewound: 3, rewoundAfter: 0 });
   await until("the rejoin", () => client.rejoined.length === 1);
   await client.suspend();
@@ -712,7 +726,7 @@ test("an unread handle holds 30,000 messages, and never holds up the session", a
   assert.equal(handle.gaps, 0);
   await deliver([30_001]);
   assert.equal(handle.gaps, 1);
-  assert.deepEqual(client.events.gap, [{ group: handle.name }]);
+  assert.deepEqual(client.events.gap, [{ group: handle.name, reason: "overflow" }]);
   await assert.rejects(next(handle[Symbol.asyncIterator]()), {
     name: "MessagesDroppedError",
   });
@@ -727,7 +741,11 @@ for (const cause of ["a slow loop", "a store that fails", "a late join ack"]) {
     if (cause === "a late join ack") {
       client.group("g", { rewind: 1 });
       await until("the join", () => peer.ackIds().length === 1);
+      // Messages wait only for a join that was sent before.
+      peer.socket.terminate();
+      await until("the join's copy", () => peer.ackIds().length === 2);
     }
+    const sockets = peer.urls.length;
     for (const id of numbers(60_002)) peer.deliver(id);
     await until("the pause", () =>
       client.events.error.some(({ message }) => message.includes("60,000")),
@@ -736,7 +754,7 @@ for (const cause of ["a slow loop", "a store that fails", "a late join ack"]) {
     store.isFull = false;
     if (cause === "a slow loop") collect(client);
     if (cause === "a late join ack") await acceptJoin(peer);
-    await until("the resume", () => peer.urls.length === 2);
-    assert.equal(peer.urls[1].get("oncewire_received"), "60000");
+    await until("the resume", () => peer.urls.length > sockets);
+    assert.equal(peer.urls[sockets].get("oncewire_received"), "60000");
   });
 }

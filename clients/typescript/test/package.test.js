@@ -34,7 +34,7 @@ test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 47
   }
 });
 
-test("gzipped, the client adds at most 43 KB to an application for browsers", async () => {
+test("gzipped, the client adds at most 44 KB to an application for browsers", async () => {
   const { outputFiles } = await build({
     stdin: {
       contents: 'export { OncewireClient } from "oncewire-client";',
@@ -47,7 +47,7 @@ test("gzipped, the client adds at most 43 KB to an application for browsers", as
     write: false,
   });
   const { length } = gzipSync(outputFiles[0].contents);
-  assert.ok(length <= 43_000, `the bundle has ${length} bytes`);
+  assert.ok(length <= 44_000, `the bundle has ${length} bytes`);
 });
 
 test("the package exports only classes and stores", () => {

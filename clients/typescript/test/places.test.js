@@ -224,7 +224,7 @@ test("a gap in one of a token's groups is none in the others", async (t) => {
     await send(groups[1], "spared");
   }, 2);
   await valuesUpTo("spared", messages);
-  assert.deepEqual(scene.gaps, [{ group: groups[0] }]);
+  assert.deepEqual(scene.gaps, [{ group: groups[0], reason: "session" }]);
 });
 
 test("100 groups of a token that have missed more than an outbox holds have gaps, and the session lasts", async (t) => {
@@ -307,9 +307,10 @@ test("another handle's rewind does not bring a reader its own noEcho message, al
   const { client, relay, send } = await signIn(t, { roles: [JOIN, SEND] });
   const first = read(client.group(group));
   await client.publish(group, { json: "own" }, { noEcho: true });
-  relay.down = (frame) => frame.type !== "ack" && frame;
+  const lost = [];
+  relay.down = (frame) => void lost.push(frame.type);
   const second = read(client.group(group, { rewind: 5 }));
-  await until("the rewind", () => client.frames("message").length > 0);
+  await until("the rewind", () => lost.includes("message"));
   relay.cut();
   relay.mend();
   await send(group, 1);
@@ -337,7 +338,7 @@ test("a group that a token names while its last handle leaves it still reaches m
   assert.deepEqual(await valuesUpTo(1, messages), [1]);
 });
 
-test("a join's rewind is reported as a gap if it overtakes a rejoin that was refused for now", async (t) => {
+test("a join's rewind replaces, with a gap, a rejoin that was refused for now", async (t) => {
   const group = "kept.overtaken";
   const { client, relay, send, messages, ...scene } = await READERS.join(
     t,
@@ -360,11 +361,10 @@ test("a join's rewind is reported as a gap if it overtakes a rejoin that was ref
     return { type: "ack", ackId, success: false, error };
   };
   await until("the rejoin", () => rejoins.size > 0);
-  const result = await within("the join", client.join(group, { rewind: 5 }));
+  await within("the join", client.join(group, { rewind: 5 }));
   relay.up = (frame) => frame;
   await until("the rejoin's outcome", () => scene.rejoined.length > 0);
   await send(group, 2);
-  assert.deepEqual(await valuesUpTo(2, messages), [1, 2]);
-  assert.deepEqual(scene.gaps, [{ group }]);
-  assert.equal(result.complete, false);
+  assert.deepEqual(await valuesUpTo(2, messages), [1, 1, 2]);
+  assert.deepEqual(scene.gaps, [{ group, reason: "session" }]);
 });

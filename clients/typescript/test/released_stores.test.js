@@ -182,7 +182,8 @@ async function check(t, release, name, isResumed) {
     gaps.push(group("left"));
   }
   if (name === "gap") gaps.push("plain");
-  if (!keepsGroups) gaps.push(group("in"));
+  // A tab acknowledges a message before it has processed it.
+  if (!keepsGroups || name === "browser") gaps.push(group("in"));
   if (name === "lost") {
     // The first release did not store which foreign watermark it had reported, so this may be a later one.
     const hasGap = release === "4720bb16";

@@ -195,7 +195,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         messages.map(({ data }) => data.json),
         numbers(30).slice(10),
       );
-      assert.deepEqual(client.events.gap, [{ group: "kept.long" }]);
+      assert.deepEqual(client.events.gap, [{ group: "kept.long", reason: "session" }]);
     },
   );
 
@@ -460,10 +460,12 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         [3, 4].map((n) => ["publish", "wiped", n, `id-${n}`]),
       );
       collect(client);
-      await until("the gap", () => client.events.gap.length > 0);
+      // The gap comes again behind the unread messages.
+      await until("the gap", () => client.events.gap.length > 1);
+      const gap = { group: "wiped", reason: "doubt" };
       assert.deepEqual(
         [lost.groups, client.events.gap],
-        [["wiped"], [{ group: "wiped" }]],
+        [["wiped"], [gap, gap]],
       );
       assert.deepEqual(await allAfter(), [5, 6]);
 

@@ -97,11 +97,11 @@ test("a new store gets the version, and keeps it when its owner changes", async 
     const client = await connect(t, undefined, { store, getUrl: () => url });
     assert.equal(client.started.resumed, false);
     await client.suspend();
-    assert.equal((await entriesOf(store)).get("version"), "5");
+    assert.equal((await entriesOf(store)).get("version"), "6");
   }
 });
 
-for (const version of [undefined, "3", "6"]) {
+for (const version of [undefined, "3", "7"]) {
   test(`a store of version ${version} is refused, unlocked and left as it was`, async (t) => {
     const { getUrl, queries } = await startPeer(t);
     const directory = await temporaryDirectory(t);
@@ -145,7 +145,7 @@ test("a store of version 4, which kept its gaps in another field, is refused unc
   });
   await assert.rejects(client.start(), {
     name: "StoreVersionError",
-    message: /format 4, and this client reads only 5/,
+    message: /format 4, and this client reads only 5 and 6/,
   });
   await client.close();
   assert.deepEqual(await readBytes(), bytes);

@@ -1,23 +1,49 @@
 /**
- * Tells the application of each gap. Those of `messages()` wait in the store until
- * it is called, because a client that reads only through handles misses nothing by
- * them. A consumer's gaps also stay there until its listeners have finished.
+ * Emits the event `gap`: at once, and again when a reader that had earlier messages
+ * gets past them. So an old message can't overwrite the last reload.
+ *
+ * The gaps of `messages()` wait until it is called, because a client that reads only
+ * through handles misses nothing by them. They stay in the store until the listeners
+ * have finished.
  */
 import { ignore } from "../base/async.js";
 import { failureOf } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type { ErrorDetail } from "../wire/frames.js";
+import type { Inbox } from "./inbox.js";
+import type { Listener } from "./reader.js";
 
-const KEY_PREFIX = "gap/";
+/** The key of a gap without an error, and that of one with an error. */
+export const GAP_KEY_PREFIX = "gap/";
+export const LOSS_KEY_PREFIX = "loss/";
 
-/**
- * Tokens can name ever new groups. Beyond this many, the oldest group's gap is told
- * without waiting, and the group is forgotten.
- */
-const GROUPS_MAX = 10_000;
+/** Tokens can name ever new groups. Beyond this many, the oldest gap waits no longer. */
+const WAITING_MAX = 10_000;
 
 /** Stands for the direct messages. No group has this name. */
-const DIRECT = "";
+export const DIRECT = "";
+
+/**
+ * Why messages may be missing. All of Oncewire's clients have the same reasons.
+ *
+ * - `session`: the session was lost, and history has not brought all that was sent
+ *   meanwhile.
+ * - `removal`: your server has removed the session from the group.
+ * - `permission`: the session has lost its permission for the group.
+ * - `restart`: your program has restarted, and can't continue where it stopped.
+ * - `overflow`: your code has left too many messages unread.
+ * - `rewind`: history lacks some of the messages that `rewind` has asked for.
+ * - `doubt`: the client can't prove that nothing is missing, as when the gateway has
+ *   no record of a lost session.
+ */
+export type GapReason =
+  | "session"
+  | "removal"
+  | "permission"
+  | "restart"
+  | "overflow"
+  | "rewind"
+  | "doubt";
 
 /**
  * A notice that messages may be missing. See the event
@@ -29,139 +55,141 @@ export interface Gap {
    * which your server sends to the user, to the connection or to all clients.
    */
   group?: string;
-  /** If this is set, the client is no longer in the group, for this reason. */
+  /** The cause, for logs and metrics. */
+  reason: GapReason;
+  /** If this is set, the client is no longer in the group. */
   error?: Error;
 }
 
-/** A gap that has yet to be told, and which of its group's readers have it. */
-export interface DueGap {
-  /** Why a reader has lost the group. */
-  refusal?: ErrorDetail;
-  /** Set if `messages()` has the gap. Only such a gap is stored. */
-  isOfMessages?: true;
-  /** Set if a handle has it, so it does not wait for a call of `messages()`. */
-  isOfHandles?: true;
-  /** True if a hook or a watch shows the gap itself. */
-  isShown?: boolean;
+/** A gap as the store keeps it. */
+export interface StoredGap {
+  readonly group: string;
+  readonly reason: GapReason;
+  readonly refusal?: ErrorDetail;
 }
 
-/** What is left to tell `messages()` about a group. */
-interface Untold {
-  /** The gap that waits for the first call, or for a consumer's listeners. */
-  gap?: DueGap;
-  /**
-   * Set if the client must report a gap when `messages()` reads this group again.
-   * `leave()` clears any value but "despiteLeave". With "refused", the session
-   * has lost its right to the group.
-   */
-  isLost?: true | "refused" | "despiteLeave";
-}
-
-/** Resolves when the listeners' promises have. See `DueGap.isShown`. */
-export type EmitGap = (gap: Gap, isShown?: boolean) => Promise<unknown>;
+/** Resolves when the listeners' promises have. `isShown` spares the warning. */
+export type EmitGap = (gap: Gap, isShown: boolean) => Promise<unknown>;
 
 export class Gaps {
   readonly #journal: Journal;
-  readonly #emit: EmitGap;
-  readonly #isConsumer: boolean;
-  /** By group, oldest first. */
-  readonly #untold = new Map<string, Untold>();
+  readonly #inbox: Inbox;
+  readonly #emitGap: EmitGap;
+  /** The stored gaps by key, oldest first. */
+  readonly #stored = new Map<string, StoredGap>();
+  readonly #emitted = new WeakSet<StoredGap>();
+  /** Those that a loop has yet to get to. */
+  readonly #repeated = new WeakSet<StoredGap>();
   #isMessagesCalled = false;
+  /** False until the application has been told of the session. */
+  #hasSession = false;
 
-  constructor(journal: Journal, emit: EmitGap, isConsumer: boolean) {
+  constructor(journal: Journal, inbox: Inbox, emit: EmitGap) {
     this.#journal = journal;
-    this.#emit = emit;
-    this.#isConsumer = isConsumer;
+    this.#inbox = inbox;
+    this.#emitGap = emit;
   }
 
   restore(stored: Stored): void {
-    for (const [group, untold] of stored.list<Untold>(KEY_PREFIX)) {
-      this.#untold.set(group, untold);
+    for (const prefix of [GAP_KEY_PREFIX, LOSS_KEY_PREFIX]) {
+      for (const [group, gap] of stored.list<StoredGap>(prefix)) {
+        this.#stored.set(prefix + group, gap);
+      }
     }
   }
 
-  /** Emits the event, and keeps it for `messages()` if that has not been called. */
-  tell(group: string, gap: DueGap): void {
-    const { refusal } = gap;
-    const stored = { refusal };
-    const waits = gap.isOfMessages && !this.#isMessagesCalled;
-    const untold = this.#untold.get(group);
-    // A loss needs no reload, and the right may be back by the next run.
-    const isKept = this.#isConsumer && !refusal;
-    if (waits || (gap.isOfMessages && isKept)) {
-      this.#set(group, { ...untold, gap: stored });
-    }
-    if (waits && !gap.isOfHandles) return;
-    const event: Gap = group === DIRECT ? {} : { group };
-    if (refusal) event.error = failureOf(refusal);
-    this.#emit(event, gap.isShown).then(() => {
-      const { gap: latest, isLost } = this.#untold.get(group) ?? {};
-      if (this.#isConsumer && latest === stored) this.#set(group, { isLost });
-    }, ignore);
+  /** Emits one event for these handles and, with `isOfMessages`, for `messages()`. */
+  tell(gap: StoredGap, isOfMessages: boolean, handles: Listener[] = []): void {
+    const isShown = handles.some(({ showsGaps }) => showsGaps);
+    const emit = () => void this.#emit(gap, isShown).catch(ignore);
+    for (const handle of handles) handle.afterUnfinished?.(emit);
+    const isDue = isOfMessages && this.#isMessagesCalled && this.#hasSession;
+    if (isOfMessages) this.#keep(gap, isShown);
+    if (isDue) this.#emitWaiting([keyOf(gap)], isShown);
+    else if (handles.length > 0) emit();
+  }
+
+  /** The application has asked for a rewind, in place of what a restart has cost. */
+  cancelRestart(group: string): void {
+    const key = GAP_KEY_PREFIX + group;
+    if (this.#waiting(key)?.reason === "restart") this.#set(key, undefined);
   }
 
   onMessagesCalled(): void {
-    if (this.#isMessagesCalled) return;
     this.#isMessagesCalled = true;
-    for (const [group, { gap, isLost }] of [...this.#untold]) {
-      if (!gap) continue;
-      this.#set(group, { isLost });
-      this.tell(group, { ...gap, isOfMessages: true });
-    }
+    this.#emitWaiting();
   }
 
-  /** `messages()` no longer reads a group, although the application wants it. */
-  onLost(group: string, isLost: true | "refused" = true): void {
-    this.#set(group, { ...this.#untold.get(group), isLost });
+  onAttached(): void {
+    this.#hasSession = true;
+    this.#emitWaiting();
   }
 
-  isRefused(group: string): boolean {
-    return this.#untold.get(group)?.isLost === "refused";
-  }
-
-  /** Direct messages may have ended with a session. `reportDirect` tells that. */
-  onDirectLost(): void {
-    this.onLost(DIRECT);
-  }
-
-  reportDirect(): void {
-    if (this.takeLoss(DIRECT)) this.tell(DIRECT, { isOfMessages: true });
-  }
-
-  /** `messages()` has left a group, and its next reader may miss messages. */
-  onLeftTooEarly(group: string): void {
-    this.#set(group, { ...this.#untold.get(group), isLost: "despiteLeave" });
-  }
-
-  /**
-   * The application leaves a group. So a later join reports no gap, unless
-   * `onLeftTooEarly` has marked the group.
-   */
-  onLeaveCalled(group: string): void {
-    if (this.#untold.get(group)?.isLost === "despiteLeave") return;
-    this.takeLoss(group);
-  }
-
-  /** Returns true if `messages()` had lost the group, and forgets that. */
-  takeLoss(group: string): boolean {
-    if (!this.#untold.get(group)?.isLost) return false;
-    this.#set(group, {});
-    return true;
+  onSessionLost(): void {
+    this.#hasSession = false;
   }
 
   clear(): void {
-    for (const group of [...this.#untold.keys()]) this.#set(group, {});
+    for (const key of [...this.#stored.keys()]) this.#set(key, undefined);
   }
 
-  #set(group: string, untold: Untold): void {
-    const isEmpty = !untold.gap && !untold.isLost;
-    if (isEmpty) this.#untold.delete(group);
-    else this.#untold.set(group, untold);
-    this.#journal.set(KEY_PREFIX + group, isEmpty ? undefined : untold);
-    if (this.#untold.size <= GROUPS_MAX) return;
-    const [oldest] = this.#untold;
-    const [name, { gap }] = oldest!;
-    this.#set(name, {});
-    if (gap) this.tell(name, gap);
+  #keep(latest: StoredGap, isShown: boolean): void {
+    const key = keyOf(latest);
+    // `cancelRestart` must not cancel an earlier gap with it.
+    const gap = { ...latest, reason: (this.#waiting(key) ?? latest).reason };
+    // The session is in the group again.
+    if (!gap.refusal) this.#set(LOSS_KEY_PREFIX + gap.group, undefined);
+    this.#set(key, gap);
+    const group = gap.group === DIRECT ? undefined : gap.group;
+    const again = () => this.#emitLast(gap, isShown);
+    if (this.#inbox.afterUnfinished(group, again)) this.#repeated.add(gap);
+    if (this.#stored.size <= WAITING_MAX) return;
+    const [oldest] = this.#stored.keys();
+    const waiting = this.#waiting(oldest!);
+    if (waiting) this.#emitLast(waiting, false);
+    this.#set(oldest!, undefined);
   }
+
+  #waiting(key: string): StoredGap | undefined {
+    const gap = this.#stored.get(key);
+    return gap && !this.#emitted.has(gap) ? gap : undefined;
+  }
+
+  #emitWaiting(keys = [...this.#stored.keys()], isShown = false): void {
+    if (!this.#isMessagesCalled || !this.#hasSession) return;
+    for (const key of keys) {
+      const gap = this.#waiting(key);
+      if (!gap) continue;
+      this.#emitted.add(gap);
+      // A loss needs no reload, and the right may be back by the next run.
+      if (gap.refusal) this.#set(key, undefined);
+      if (this.#repeated.has(gap)) this.#emit(gap, isShown).catch(ignore);
+      else this.#emitLast(gap, isShown);
+    }
+  }
+
+  /** Emits a gap, and forgets it when the listeners have finished. */
+  #emitLast(gap: StoredGap, isShown: boolean): void {
+    const key = keyOf(gap);
+    this.#emit(gap, isShown).then(() => {
+      if (this.#stored.get(key) === gap) this.#set(key, undefined);
+    }, ignore);
+  }
+
+  #emit(gap: StoredGap, isShown: boolean): Promise<unknown> {
+    const { group, reason, refusal } = gap;
+    const event: Gap = group === DIRECT ? { reason } : { group, reason };
+    if (refusal) event.error = failureOf(refusal);
+    return this.#emitGap(event, isShown);
+  }
+
+  #set(key: string, gap: StoredGap | undefined): void {
+    const wasStored = this.#stored.delete(key);
+    if (gap) this.#stored.set(key, gap);
+    if (gap || wasStored) this.#journal.set(key, gap);
+  }
+}
+
+function keyOf({ group, refusal }: StoredGap): string {
+  return (refusal ? LOSS_KEY_PREFIX : GAP_KEY_PREFIX) + group;
 }

@@ -87,14 +87,17 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   setMetadata(metadata: Metadata): Promise<void>;
   /**
    * Closes the handle, and ends its loop. When you close the last handle of a
-   * group, the client leaves the group, unless the token or your `connect`
-   * handler (webhook) has put the session into that group.
+   * group, the client leaves the group, unless the token or your server has put
+   * the session into that group.
    */
   close(): void;
 }
 
 /** Stands in a handle's queue where messages may be missing. */
 const GAP = "gap";
+
+/** What a handle's queue holds. A function is called when the loop gets there. */
+type Item = GroupMessage | typeof GAP | (() => void);
 
 /** Joins a group, and returns a new handle for it. */
 export function openGroup(
@@ -104,8 +107,10 @@ export function openGroup(
   toMessage: (frame: MessageFrame, gapsBefore?: number) => GroupMessage,
 ): Group {
   const ready = deferred<JoinResult>();
-  const feed = new Feed<GroupMessage | typeof GAP>();
+  const feed = new Feed<Item>();
   let gaps = 0;
+  /** The messages that are in the queue, or in the application's hands. */
+  let unfinished = 0;
   let hasOverflowed = false;
   let isIterated = false;
   const end = (error?: Error) => {
@@ -116,12 +121,12 @@ export function openGroup(
   const handle = groups.open(name, "handle", options, {
     showsGaps: tellHook !== undefined,
     onJoined({ position, rewound, complete }) {
-      if (complete === false) gaps++;
       ready.resolve({ position, rewound, complete });
       tellHook?.();
     },
     onMessage(frame, bytes, gapsBefore) {
       if (hasOverflowed) return;
+      unfinished++;
       hasOverflowed = !feed.push(toMessage(frame, gapsBefore), bytes);
       if (hasOverflowed) handle.onDropped();
     },
@@ -130,12 +135,37 @@ export function openGroup(
       feed.push(GAP, 0);
       tellHook?.();
     },
+    afterUnfinished(action) {
+      if (unfinished > 0) feed.push(action, 0);
+    },
     onEnd: end,
   });
   const close = () => {
     handle.close();
     end();
   };
+
+  /** Gives out the queue, converted, and closes the handle at the end. */
+  async function* drain<T>(
+    convert: (message: GroupMessage) => T | undefined,
+    convertGap: () => T[],
+  ): AsyncGenerator<T, void> {
+    try {
+      for (let item; (item = await feed.take()); ) {
+        if (typeof item === "function") {
+          item();
+        } else if (item === GAP) {
+          for (const converted of convertGap()) yield converted;
+        } else {
+          const converted = convert(item);
+          if (converted) yield converted;
+          unfinished--;
+        }
+      }
+    } finally {
+      close();
+    }
+  }
 
   function iterate<T>(
     convert: (message: GroupMessage) => T | undefined,
@@ -147,7 +177,7 @@ export function openGroup(
       );
     }
     isIterated = true;
-    return cancellable(() => drain(feed, close, convert, convertGap), close);
+    return cancellable(() => drain(convert, convertGap), close);
   }
 
   return {
@@ -167,27 +197,4 @@ export function openGroup(
     setMetadata: handle.setMetadata,
     close,
   };
-}
-
-/** Gives out a handle's queue, converted, and closes the handle at the end. */
-async function* drain<T>(
-  feed: Feed<GroupMessage | typeof GAP>,
-  close: () => void,
-  convert: (message: GroupMessage) => T | undefined,
-  convertGap: () => T[],
-): AsyncGenerator<T, void> {
-  try {
-    for (;;) {
-      const message = await feed.take();
-      if (!message) return;
-      if (message === GAP) {
-        for (const item of convertGap()) yield item;
-        continue;
-      }
-      const item = convert(message);
-      if (item) yield item;
-    }
-  } finally {
-    close();
-  }
 }

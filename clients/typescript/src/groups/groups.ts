@@ -1,25 +1,23 @@
-/**
- * The session's groups. It passes each message and response to its group's
- * `Membership`, which has one `Reader` for each handle and one for
- * `messages()`.
- */
+/** The session's groups. It passes each frame to its group's `Membership`. */
 import { ignore } from "../base/async.js";
 import { ClosedError } from "../base/errors.js";
 import type { Request } from "../requests/request.js";
 import { OUTSTANDING_MAX, type Requests } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type {
+  AddedFrame,
   ConnectedFrame,
   MessageFrame,
   Metadata,
+  RemovedFrame,
   RenewedFrame,
   Response,
   Upstream,
 } from "../wire/frames.js";
-import { Consumer } from "./consumer.js";
-import { type EmitGap, Gaps } from "./gaps.js";
+import { DIRECT, type EmitGap, type GapReason, Gaps } from "./gaps.js";
 import { type Inbox, ORPHANS_KEY, PLACE_KEY_PREFIX } from "./inbox.js";
 import { joinFrame, type JoinOptions } from "./join.js";
+import { LostStore } from "./lost_store.js";
 import {
   type Context,
   Membership,
@@ -30,27 +28,21 @@ import { parsePosition, type Place, type Position } from "./place.js";
 import { type Listener, Reader } from "./reader.js";
 
 const START_KEY = "start";
-const OVERTAKEN_KEY = "overtaken";
-const REMOVAL_KEY = "removal";
+export const NOTICE_KEY = "notice";
 
-/**
- * How long a `removed` frame may take after the `renewed` that lacks its group. An
- * older gateway sends none.
- */
+/** How long a `removed` frame may take after the `renewed` that lacks its group. */
 const REMOVAL_WAIT_MS = 5_000;
 
-/** A `removed` frame's revision, and the sequence id of the message before it. */
-interface LastRemoval {
+/** Beyond this many groups that only owe a gap, the oldest is forgotten. */
+const OWED_MAX = 10_000;
+
+/** The server has added the session to groups, or has removed it. */
+export type Notice = AddedFrame | RemovedFrame;
+
+/** A notice's revision, and the sequence id of the message before it. */
+interface LastNotice {
   revision: number;
   after: number;
-}
-
-/** A `removed` frame, which waits for the messages before it. */
-export interface Removal {
-  readonly revision: number;
-  readonly groups: Set<string>;
-  /** The groups that a join has brought back since. */
-  readonly rejoined: Set<string>;
 }
 
 /** Controls a reader that `Groups.open` has added. */
@@ -63,7 +55,7 @@ export interface Handle {
 
 export interface GroupsOwner {
   /** Takes a message for `messages()`. */
-  onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
+  onMessage: Listener["onMessage"];
   onGap: EmitGap;
 }
 
@@ -71,29 +63,21 @@ export class Groups {
   readonly gaps: Gaps;
   readonly #context: Context;
   readonly #memberships = new Map<string, Membership>();
-  /**
-   * Where the session began. All its messages have this epoch, because a restore
-   * ends the session. Absent before the first session.
-   */
-  #start: Position | undefined;
-  /**
-   * For each group that was left, the leave and the last sequence id before its ack.
-   * Such a message can be routed later, if it waits for the ack of a join.
-   */
-  readonly #leftAfter = new Map<string, { leave: Request; id: number }>();
-  /** See `onMessagesOvertaken`. A group stays until the ack of a later join or leave. */
-  readonly #overtaken = new Set<string>();
-  /** The groups that the previous client's handles were reading, until a join's ack. */
-  readonly #endedHandles = new Set<string>();
+  /** Those that are kept only for their next reader, oldest first. */
+  readonly #owed = new Set<string>();
+  /** The groups whose leaves were answered since the last message. */
+  readonly #justLeft = new Set<string>();
+  /** The groups that `renewed` has lacked, until a frame explains that. */
+  readonly #absent = new Set<string>();
+  #noticeRevision = 0;
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
-  /** The revision of the session's last `removed` frame. */
-  #removedAt = 0;
   #removalTimer: ReturnType<typeof setTimeout> | undefined;
   /**
    * What handles do once the store has been read, which tells whether the
    * session is a member. Absent from then on.
    */
   #postponed: (() => void)[] | undefined = [];
+  #hasAttached = false;
   #isClosed = false;
   /** Why the client has stopped, unless the application has stopped it. */
   #failure: Error | undefined;
@@ -109,30 +93,38 @@ export class Groups {
     owner: GroupsOwner,
     isConsumer: boolean,
   ) {
-    this.gaps = new Gaps(journal, owner.onGap, isConsumer);
+    this.gaps = new Gaps(journal, inbox, owner.onGap);
     this.#context = {
       journal,
       requests,
       inbox,
       gaps: this.gaps,
       messages: { onMessage: owner.onMessage },
-      sessionStart: () => this.#start!,
-      consumer: isConsumer ? new Consumer(journal) : undefined,
+      lostStore: isConsumer ? new LostStore(journal) : undefined,
       onHandleClosed: () => this.#leaveUnreadSoon(),
-      onUnused: (name) => this.#memberships.delete(name),
+      onStored: (name, use) => this.#onStored(name, use),
     };
   }
 
   /** The groups that a new session would continue. */
   get names(): string[] {
-    return [...this.#memberships.values()]
-      .filter(({ isContinued }) => isContinued)
-      .map(({ name }) => name);
+    const continued = this.#all.filter(({ isContinued }) => isContinued);
+    return continued.map(({ name }) => name);
   }
 
+  /** A copy, because a listener may open or close a handle. */
+  get #all(): Membership[] {
+    return [...this.#memberships.values()];
+  }
+
+  // From one client to the next
+
   restore(stored: Stored, requests: Request[]): void {
+    const context = this.#context;
     this.gaps.restore(stored);
-    this.#context.consumer?.restore(stored);
+    context.lostStore?.restore(stored);
+    context.start = stored.get(START_KEY);
+    context.firstPlace = context.start;
     const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
     for (const [name, record] of records) {
       const place = stored.get<Place>(PLACE_KEY_PREFIX + name);
@@ -141,59 +133,61 @@ export class Groups {
     // Takes over the joins that the previous client has left without an outcome.
     for (const join of requests) {
       if (join.frame.type !== "joinGroup") continue;
-      this.#membership(join.frame.group).readers.joins.set(join, undefined);
+      this.#membership(join.frame.group).joinMessages(join, false);
     }
-    this.#start = stored.get(START_KEY);
-    // If the messages before the frame come again, the frame must follow them again.
-    const removal = stored.get<LastRemoval>(REMOVAL_KEY);
-    if (removal && removal.after <= this.#context.inbox.storedId) {
-      this.#removedAt = removal.revision;
-    }
-    for (const name of stored.get<string[]>(OVERTAKEN_KEY) ?? []) {
-      this.#overtaken.add(name);
+    // If the messages before the notice come again, it must follow them again.
+    const notice = stored.get<LastNotice>(NOTICE_KEY);
+    if (notice && notice.after <= context.inbox.storedId) {
+      this.#noticeRevision = notice.revision;
     }
     this.#runPostponed();
-  }
-
-  /** A handle that follows one of the previous client has missed what came between. */
-  noteEndedHandles(stored: Stored): void {
-    const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
-    for (const [name, { joinedFor }] of records) {
-      if (joinedFor === "handles") this.#endedHandles.add(name);
-    }
   }
 
   /** See `InboxOwner.onSkipped`. */
   skipTo(places: [string, unknown][]): void {
     for (const [name, place] of places) {
-      if (place) this.#membership(name).skipTo(place as Place);
+      const isKnown =
+        this.#memberships.has(name) || this.#context.inbox.hasLeft(name);
+      this.#membership(name).skipTo(place as Place | undefined, !isKnown);
     }
   }
 
-  /** See `Consumer.noteForeignWatermark`. */
+  /** See `LostStore.noteForeignWatermark`. */
   noteForeignWatermark(watermark: string): boolean {
-    return this.#context.consumer!.noteForeignWatermark(watermark);
+    return this.#context.lostStore!.noteForeignWatermark(watermark);
   }
 
   /** See `Membership.onRestored`. */
-  onRestored(stored: Stored): void {
-    for (const membership of this.#memberships.values()) {
-      membership.onRestored(stored.get(ORPHANS_KEY) === true);
-    }
+  onRestored(stored: Stored, isCrashSafe: boolean): void {
+    const hasOrphans = stored.get(ORPHANS_KEY) === true;
+    for (const one of this.#all) one.onRestored(hasOrphans, isCrashSafe);
+    if (!isCrashSafe) this.onMissed(undefined, "restart");
   }
 
-  /** `messages()` has dropped some that the application has not had. */
-  onMessagesDropped(): void {
-    for (const membership of this.#memberships.values()) {
-      membership.onMessagesMissed();
-    }
-    this.reportGaps();
+  /** Forgets the previous client's groups, because another store has read on. */
+  onStoreLost(): void {
+    for (const membership of this.#all) membership.reset(false);
+    this.gaps.clear();
+    this.#context.inbox.takeLeft();
+    this.onMissed(undefined, "restart");
   }
 
-  /** The input of a transaction may or may not have had its effect. */
-  onInputUnknown(name: string): void {
-    this.#memberships.get(name)?.onMessagesMissed();
+  /**
+   * Ends all handles, with `failure` if there is one. With `keep`, the groups
+   * stay in the store for the next client.
+   */
+  close(keep: boolean, failure?: Error): void {
+    this.#isClosed = true;
+    this.#failure = failure;
+    clearTimeout(this.#leaveTimer);
+    clearTimeout(this.#removalTimer);
+    for (const membership of this.#all) membership.endHandles(failure);
+    this.#runPostponed();
+    if (keep || this.#context.lostStore) return;
+    for (const membership of this.#all) membership.reset(true);
   }
+
+  // What the application asks for
 
   /**
    * Joins for `messages()`. Rejects if the request is invalid, or the group has
@@ -201,32 +195,25 @@ export class Groups {
    */
   async join(name: string, options: JoinOptions): Promise<Response> {
     if (this.hasHandles(name)) throw mixedUseOf(name);
-    const { consumer, requests } = this.#context;
+    const { lostStore, requests, journal } = this.#context;
     const request = requests.submit(joinFrame(name, options));
     const membership = this.#membership(name);
-    membership.joinMessages(request);
+    membership.joinMessages(request, true);
     const response = await request.result.promise;
-    if (consumer) {
-      // Only the rejoin tells whether a group that has come back has a gap.
-      const { rejoins } = membership.readers;
-      await Promise.allSettled(rejoins.map(({ result }) => result.promise));
-      // From here on the application relies on its place, also after a crash.
-      await this.#context.journal.flush();
-    }
-    return membership.gap.resultOfJoin(response);
+    if (!lostStore) return response;
+    // A consumer also learns whether its group has come back with a gap.
+    await membership.rejoin?.result.promise.catch(ignore);
+    // From here on the application relies on its place, also after a crash.
+    await journal.flush();
+    const hasHadGap = membership.takeHadGap();
+    return hasHadGap ? { ...response, complete: false } : response;
   }
 
   /** Undoes `join`. Rejects if the group has a handle. */
   async leave(name: string): Promise<void> {
-    const membership = this.#memberships.get(name);
-    if (membership?.hasHandles) throw mixedUseOf(name);
-    const isRefused =
-      membership?.consumed.isBarred || this.gaps.isRefused(name);
-    const mayBeIn = membership?.mayBeMember || membership?.readers.joins.size;
-    membership?.onLeaveCalled();
-    this.gaps.onLeaveCalled(name);
-    // The gateway refuses even a leave without the right.
-    if (isRefused && !mayBeIn) return this.#context.journal.flush();
+    if (this.hasHandles(name)) throw mixedUseOf(name);
+    const needsRequest = this.#memberships.get(name)?.onLeaveCalled() ?? true;
+    if (!needsRequest) return this.#context.journal.flush();
     const frame: Upstream = { type: "leaveGroup", group: name };
     await this.#context.requests.submit(frame).result.promise;
   }
@@ -252,114 +239,17 @@ export class Groups {
     const membership = this.#membership(name);
     if (membership.isJoinCalled) throw mixedUseOf(name);
     const reader = new Reader(kind, listener, frame.rewind);
-    membership.readers.addHandle(reader);
-    this.#afterRestore(() => {
-      const startsNow = kind === "handle" && frame.rewind === undefined;
-      if (startsNow && this.#endedHandles.has(name)) reader.noteGap();
-      membership.joinHandle(reader, frame);
-    });
+    membership.addHandle(reader);
+    this.#afterRestore(() => membership.joinHandle(reader, frame));
     return {
       setMetadata: (metadata) => this.#setMetadata(name, reader, metadata),
-      onDropped: () => membership.onHandleDropped(reader),
+      onDropped: () => membership.onMissed("overflow", reader),
       close: () => membership.closeHandle(reader),
     };
   }
 
-  /** Returns a message's position, if history keeps the message. */
-  positionOf({ revision, part = 0 }: MessageFrame): Position | undefined {
-    if (revision === undefined || !this.#start) return undefined;
-    return { epoch: this.#start.epoch, revision, part };
-  }
-
-  /** See `Readers.awaitsAck`. After a resume, a rewind can precede its ack. */
-  awaitsAck(frame: MessageFrame): boolean {
-    if (frame.group === undefined || frame.delivery) return false;
-    return (
-      this.#memberships.get(frame.group)?.readers.awaitsAck(frame) ?? false
-    );
-  }
-
-  /** Gives a message to its readers. */
-  route(frame: MessageFrame, bytes: number): void {
-    const { group, sequenceId } = frame;
-    const { messages } = this.#context;
-    if (group === undefined) return messages.onMessage(frame, bytes);
-    const left = this.#leftAfter.get(group);
-    const leave = left && sequenceId <= left.id ? left.leave : undefined;
-    const position = this.positionOf(frame);
-    this.#membership(group).deliver({ frame, bytes, position, leave });
-  }
-
-  /** Each resume repeats a `removed` frame, until a later message is acknowledged. */
-  isNewRemoval(revision: number): boolean {
-    return revision > this.#removedAt;
-  }
-
-  onRemoved({ revision, groups, rejoined }: Removal): void {
-    const { inbox, journal } = this.#context;
-    this.#removedAt = revision;
-    const last: LastRemoval = { revision, after: inbox.receivedId };
-    journal.set(REMOVAL_KEY, last);
-    for (const name of groups) {
-      this.#membership(name).onRemoved();
-      if (!rejoined.has(name)) continue;
-      const membership = this.#membership(name);
-      membership.onMember();
-      membership.reportGap();
-    }
-  }
-
   hasHandles(name: string): boolean {
     return this.#memberships.get(name)?.hasHandles ?? false;
-  }
-
-  /** With `hasBacklog`, messages from before the response have yet to be routed. */
-  onOutcome(request: Request, response: Response, hasBacklog: boolean): void {
-    const { frame } = request;
-    if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
-    const membership = this.#memberships.get(frame.group);
-    if (!membership) return;
-    if (frame.type === "leaveGroup") {
-      return membership.onLeaveOutcome(request, response);
-    }
-    if (!response.error && this.#overtaken.has(frame.group)) {
-      membership.onJoinAfterOvertakenLeave(request, response, hasBacklog);
-      // This ack has come behind all messages from before the leave.
-      const isLastJoin = membership.readers.joins.size <= 1;
-      if (isLastJoin && !hasBacklog) this.#overtaken.delete(frame.group);
-      this.#storeOvertaken();
-    }
-    if (!response.error) this.#endedHandles.delete(frame.group);
-    membership.onJoinOutcome(request, response);
-    this.#leaveUnreadSoon();
-  }
-
-  /** The ack of a leave has arrived behind the message `receivedId`. */
-  onLeft(name: string, leave: Request, receivedId: number): void {
-    const storedId = this.#context.inbox.storedId;
-    for (const [other, { id }] of this.#leftAfter) {
-      // `onMessagesOvertaken` needs the leaves that can be in flight at once.
-      if (this.#leftAfter.size < OUTSTANDING_MAX) break;
-      if (id <= storedId) this.#leftAfter.delete(other);
-    }
-    this.#leftAfter.set(name, { leave, id: receivedId });
-    if (this.#overtaken.delete(name)) this.#storeOvertaken();
-  }
-
-  /**
-   * The socket has ended, and its acks may have overtaken messages. That happens only
-   * before a close for a refused token (R16), and under `Backpressure`. So unless a
-   * message has followed a leave's ack, the next socket may bring some from before it.
-   * A reader that gets one misses what was sent between the leave and its join.
-   */
-  onMessagesOvertaken(): void {
-    for (const [name, { id }] of this.#leftAfter) {
-      if (id < this.#context.inbox.receivedId) continue;
-      if (this.#overtaken.has(name)) continue;
-      this.#overtaken.add(name);
-      this.#memberships.get(name)?.onLeaveOvertaken();
-    }
-    this.#storeOvertaken();
   }
 
   /** See `Membership.needsNoRight`. */
@@ -367,133 +257,159 @@ export class Groups {
     return this.#memberships.get(name)?.needsNoRight(join) ?? false;
   }
 
+  // Frames
+
+  /** Returns a message's position, if history keeps the message. */
+  positionOf({ revision, part = 0 }: MessageFrame): Position | undefined {
+    const { start } = this.#context;
+    if (revision === undefined || !start) return undefined;
+    return { epoch: start.epoch, revision, part };
+  }
+
+  /** See `Membership.awaitsAck`. */
+  awaitsAck({ group, delivery }: MessageFrame): boolean {
+    if (group === undefined || delivery) return false;
+    return this.#memberships.get(group)?.awaitsAck ?? false;
+  }
+
+  /** Gives a message to its readers. */
+  route(frame: MessageFrame, bytes: number): void {
+    if (this.#justLeft.size > 0) this.#justLeft.clear();
+    if (frame.group === undefined) {
+      return this.#context.messages.onMessage(frame, bytes, 0);
+    }
+    const position = this.positionOf(frame);
+    this.#membership(frame.group).deliver({ frame, bytes, position });
+  }
+
+  /** `messages()` has missed something of a group, or else a direct message. */
+  onMissed(group: string | undefined, reason: GapReason): void {
+    if (group === undefined) this.gaps.tell({ group: DIRECT, reason }, true);
+    else this.#membership(group).onMissed(reason);
+  }
+
+  /** Each resume repeats a notice, until a later message is acknowledged. */
+  isNew({ revision }: Notice): boolean {
+    return revision > this.#noticeRevision;
+  }
+
+  onNotice({ event, groups, revision }: Notice): void {
+    const { inbox, journal } = this.#context;
+    const last: LastNotice = { revision, after: inbox.receivedId };
+    this.#noticeRevision = revision;
+    journal.set(NOTICE_KEY, last);
+    for (const name of groups) {
+      this.#absent.delete(name);
+      if (event === "added") this.#membership(name).onAdded();
+      else this.#membership(name).onRemoved();
+    }
+  }
+
+  /** The messages up to `arrivedId` have come before the response. */
+  onOutcome(request: Request, response: Response, arrivedId: number): void {
+    const { frame } = request;
+    if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
+    const membership = this.#membership(frame.group);
+    if (!response.error) this.#absent.delete(frame.group);
+    if (frame.type === "joinGroup") {
+      membership.onJoinOutcome(request, response, arrivedId);
+      return this.#leaveUnreadSoon();
+    }
+    membership.onLeaveOutcome(request, response, arrivedId);
+    if (response.error) return;
+    // No more leaves than that can overtake a message together.
+    addWithin(this.#justLeft, frame.group, OUTSTANDING_MAX);
+  }
+
   /**
-   * With `hasLostRights`, a token has taken a group away since the last such frame.
-   * Call `reportGaps` afterwards.
+   * The socket has ended, and its acks may have overtaken messages. That happens only
+   * before a close for a refused token (R16), and under `Backpressure`.
    */
+  onMessagesOvertaken(): void {
+    for (const name of this.#justLeft) this.#membership(name).onLeaveOvertaken();
+    this.#justLeft.clear();
+  }
+
+  /** See `Renewal.hasLostRights`. Call `reportGaps` afterwards. */
   onRenewed(frame: RenewedFrame, hasLostRights: boolean): void {
-    const { groups = [], named = [], interrupted = [] } = frame;
-    const present = new Set(groups);
-    for (const name of interrupted) {
-      this.#memberships.get(name)?.onInterrupted();
+    const present = new Set(frame.groups);
+    const named = new Set(frame.named);
+    const interrupted = new Set(frame.interrupted);
+    this.#absent.clear();
+    for (const name of present) this.#membership(name);
+    for (const membership of this.#all) {
+      const { name } = membership;
+      const isPresent = present.has(name);
+      membership.onRenewed({
+        isPresent,
+        isNamed: named.has(name),
+        isInterrupted: interrupted.has(name),
+        hasLostRights,
+      });
+      if (!isPresent && membership.isStaying) this.#absent.add(name);
     }
-    for (const name of present) this.#membership(name).onMember();
-    for (const name of named) {
-      if (!present.has(name)) continue;
-      const membership = this.#membership(name);
-      const isBack = this.#overtaken.has(name) && !membership.isForMessages;
-      membership.onNamed();
-      if (isBack) membership.onLeaveOvertaken();
-    }
-    for (const [name, membership] of [...this.#memberships]) {
-      if (!present.has(name)) membership.onOutside(hasLostRights);
-      membership.consumed.regain();
-    }
+    // The last messages of such a group follow, and then its notice.
     clearTimeout(this.#removalTimer);
     this.#removalTimer = setTimeout(() => {
-      for (const one of [...this.#memberships.values()]) one.onRemovalOverdue();
+      for (const name of this.#absent) this.#memberships.get(name)?.onRemoved();
     }, REMOVAL_WAIT_MS);
   }
 
+  // Sessions
+
   /** See `Membership.disown`. */
   disown(error: Error): void {
-    for (const membership of this.#memberships.values()) {
-      membership.disown(error);
-    }
+    for (const membership of this.#all) membership.disown(error);
+  }
+
+  /** See `Membership.onSessionLost`. */
+  onSessionLost(isVerified: boolean): void {
+    this.gaps.onSessionLost();
+    for (const membership of this.#all) membership.onSessionLost(isVerified);
+    this.#absent.clear();
+    this.#justLeft.clear();
+    this.#noticeRevision = 0;
+    this.#context.journal.set(NOTICE_KEY, undefined);
   }
 
   /**
-   * With `hasDropped`, `messages()` has dropped some that the application has
-   * not had.
+   * Continues the groups of a lost session, and starts the named ones. If `start`
+   * finds its session lost, only a consumer continues. Others join as at first.
    */
-  onSessionLost(hasDropped: boolean): void {
-    for (const membership of this.#memberships.values()) {
-      if (hasDropped) membership.onMessagesMissed();
-      membership.onSessionLost();
-    }
-    for (const name of this.#context.inbox.takeLeft()) {
-      this.gaps.onLeftTooEarly(name);
-    }
-    clearTimeout(this.#removalTimer);
-    this.#removedAt = 0;
-    this.#context.journal.set(REMOVAL_KEY, undefined);
-    this.#leftAfter.clear();
-    this.#overtaken.clear();
-    this.#storeOvertaken();
-  }
-
-  /** Continues the groups of a lost session, and starts the named ones. */
   onNewSession(frame: ConnectedFrame): void {
-    const { groups = [], position, rewound, complete } = frame;
-    const isFirst = this.#start === undefined;
-    if (!isFirst) this.gaps.onDirectLost();
-    this.#setStart(parsePosition(position!));
-    const named = new Set(groups);
+    const context = this.#context;
+    if (context.start) this.onMissed(undefined, "session");
+    context.start = parsePosition(frame.position!);
+    context.firstPlace = frame.rewound ? undefined : context.start;
+    context.journal.set(START_KEY, context.start);
+    const named = new Set(frame.groups);
     for (const name of named) this.#membership(name);
-    // If the URL has asked for a rewind, earlier messages follow. The session's
-    // start is then no place, because a reader would drop them.
-    const firstPlace = rewound ? undefined : this.#start;
+    const startsOver = !this.#hasAttached && !context.lostStore;
     // Handles go first. All rewinds share the outbox, and perhaps nobody reads
     // `messages()`.
-    const wereNamed = new Set<string>();
-    for (const [name, membership] of this.#memberships) {
-      if (membership.isNamed) wereNamed.add(name);
-      membership.continueHandles(named.has(name), firstPlace);
-    }
-    for (const [name, membership] of this.#memberships) {
-      membership.continueMessages(wereNamed.has(name), firstPlace);
-      // Later sessions continue from the readers' places instead.
-      if (isFirst && complete === false) membership.onMessagesMissed();
+    const all = this.#all;
+    all.sort((one, other) => Number(other.hasHandles) - Number(one.hasHandles));
+    for (const membership of all) {
+      if (startsOver) membership.startOver();
+      const isNamed = named.has(membership.name);
+      membership.onNewSession(isNamed, frame.complete === false);
     }
   }
 
   onAttached(): void {
-    this.gaps.reportDirect();
+    const { inbox, lostStore } = this.#context;
+    const left = this.#hasAttached ? [] : inbox.takeLeft();
+    this.#hasAttached = true;
+    for (const name of left) this.onMissed(name, "restart");
     // A consumer has declared that it reads.
-    if (this.#context.consumer) this.gaps.onMessagesCalled();
+    if (lostStore) this.gaps.onMessagesCalled();
+    this.gaps.onAttached();
     this.reportGaps();
     this.#leaveUnreadSoon();
   }
 
-  /** Tells the gap of each group that does not wait for a rejoin's ack. */
   reportGaps(): void {
-    for (const membership of [...this.#memberships.values()]) {
-      membership.reportGap();
-    }
-  }
-
-  /** See `Membership.startOver`. */
-  startOver(): void {
-    for (const membership of this.#memberships.values()) membership.startOver();
-  }
-
-  /**
-   * Forgets the groups of the previous client. Joins that are under way stay.
-   */
-  clear(): void {
-    for (const membership of this.#memberships.values()) membership.clear();
-    this.gaps.clear();
-    this.#context.inbox.takeLeft();
-    this.#overtaken.clear();
-    this.#storeOvertaken();
-  }
-
-  /**
-   * Ends all handles, with `failure` if there is one. With `keep`, the groups
-   * stay in the store for the next client.
-   */
-  close(keep: boolean, failure?: Error): void {
-    this.#isClosed = true;
-    this.#failure = failure;
-    clearTimeout(this.#leaveTimer);
-    clearTimeout(this.#removalTimer);
-    for (const membership of this.#memberships.values()) {
-      membership.endHandles(failure);
-    }
-    this.#runPostponed();
-    if (keep || this.#context.consumer) return;
-    this.clear();
-    this.#setStart(undefined);
+    for (const membership of this.#all) membership.reportGap();
   }
 
   async #setMetadata(
@@ -530,20 +446,16 @@ export class Groups {
     if (this.#isClosed) return;
     this.#leaveTimer ??= setTimeout(() => {
       this.#leaveTimer = undefined;
-      for (const membership of this.#memberships.values()) {
-        membership.leaveIfUnread();
-      }
+      for (const membership of this.#all) membership.leaveIfUnread();
     });
   }
 
-  #storeOvertaken(): void {
-    const names = this.#overtaken.size > 0 ? [...this.#overtaken] : undefined;
-    this.#context.journal.set(OVERTAKEN_KEY, names);
-  }
-
-  #setStart(start: Position | undefined): void {
-    this.#start = start;
-    this.#context.journal.set(START_KEY, start);
+  #onStored(name: string, use: "used" | "owed" | "unused"): void {
+    if (use !== "owed") this.#owed.delete(name);
+    if (use === "unused") this.#memberships.delete(name);
+    if (use !== "owed") return;
+    const oldest = addWithin(this.#owed, name, OWED_MAX);
+    if (oldest !== undefined) this.#memberships.get(oldest)?.reset(false);
   }
 
   /** Returns a group's membership, which it adds if there is none. */
@@ -555,6 +467,19 @@ export class Groups {
     }
     return membership;
   }
+}
+
+/** Adds a name. If there are then more than `max`, removes the oldest and returns it. */
+function addWithin(
+  names: Set<string>,
+  name: string,
+  max: number,
+): string | undefined {
+  names.add(name);
+  if (names.size <= max) return undefined;
+  const [oldest] = names;
+  names.delete(oldest!);
+  return oldest;
 }
 
 function mixedUseOf(group: string): TypeError {

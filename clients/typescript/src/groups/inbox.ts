@@ -12,6 +12,7 @@ import { STATE_KEY } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type { Metadata, MessageFrame, StreamPosition } from "../wire/frames.js";
 import { copyJson, type Payload } from "../wire/payload.js";
+import type { GapReason } from "./gaps.js";
 import { Repeats } from "./repeats.js";
 import {
   formatWatermark,
@@ -43,6 +44,7 @@ export const ORPHANS_KEY = "orphans";
  * nor reported as dropped.
  */
 const PASSED_KEY = "passed";
+/** For a group that was left with unprocessed messages, the session that has them. */
 const LEFT_KEY_PREFIX = "left/";
 
 /** The properties that messages and jobs have in common. */
@@ -108,15 +110,16 @@ export interface Message<Json = any> extends GroupMessage<Json> {
    */
   readonly watermark: string;
   /**
-   * True if your program may have had this message before a restart. Only a
+   * True if your program may have had this message before, in a loop that has
+   * ended or before a restart. Only a
    * client with a `fileStore`, and without the option `acknowledge`, sets this
    * property. Messages that were still waiting at a crash can have it too.
    */
   readonly redelivered?: true;
   /**
-   * Marks the message as processed, for a client with
-   * `acknowledge: "processed"`. The client acknowledges the message once all
-   * earlier messages are processed too.
+   * Marks the message as processed. Call it with `acknowledge: "processed"`, or
+   * with a `fileStore` before you leave the loop. The client acknowledges the
+   * message once all earlier messages are processed too.
    *
    * You don't have to wait for the promise, which resolves when the client has
    * written its store.
@@ -165,6 +168,18 @@ export interface Entry extends MessageId {
   places?: Map<string, unknown>;
   /** Resolves when all earlier messages are processed. */
   turn?: Deferred<void>;
+  /** See `afterUnfinished`. */
+  afterwards?: () => void;
+}
+
+/** One iteration of `messages()`. */
+interface Loop {
+  /** The messages that another loop has taken first. */
+  readonly feed: Feed<Message>;
+  /** Those, and the one in the application's hands. Oldest first. */
+  readonly unfinished: Map<Entry, Message>;
+  /** True if to finish a message marks it as processed. */
+  readonly acknowledges: boolean;
 }
 
 export interface InboxOwner {
@@ -174,8 +189,8 @@ export interface InboxOwner {
   clientId(): string;
   /** The previous client has processed more than the store knows. */
   onSkipped(places: Watermark["places"]): void;
-  /** `passUnread` has dropped messages. */
-  onDropped(): void;
+  /** The inbox has given up messages of a group, or else direct ones. */
+  onDropped(group: string | undefined, reason: GapReason): void;
 }
 
 export class Inbox {
@@ -189,10 +204,7 @@ export class Inbox {
    * sessions.
    */
   readonly #unread: Message[] = [];
-  /** For each running iteration, the messages that another has taken first. */
-  readonly #iterations = new Set<Feed<Message>>();
-  /** For each iteration that acknowledges, the messages that it has yet to finish. */
-  readonly #unfinished = new Map<Feed<Message>, Set<Entry>>();
+  readonly #loops = new Set<Loop>();
   /** Wakes the iterations. */
   #change: Deferred<void> | undefined;
   /** The messages from the oldest unprocessed one on, also of lost sessions. */
@@ -201,12 +213,10 @@ export class Inbox {
   readonly #storing: Entry[] = [];
   /** For each group, the last entry in the window that has its place. */
   readonly #placeEntries = new Map<string, Entry>();
-  /** The groups that `messages()` has left while they have messages in the window. */
-  readonly #left = new Set<string>();
+  /** See `LEFT_KEY_PREFIX`. */
+  readonly #left = new Map<string, unknown>();
   /** The message that `route` is giving to its readers. */
   #routing: Entry | undefined;
-  /** See `afterMessage`. */
-  #postponed: { sequenceId: number; action: () => void }[] = [];
   /**
    * The number of the current session, or else of the next one, and its highest
    * sequence ids that were received and stored as processed.
@@ -256,27 +266,40 @@ export class Inbox {
     this.#ids = { session, received: id, stored: id };
     this.#hasDropped = hasSession && stored.get(PASSED_KEY) === true;
     this.#repeats.restore(stored);
-    for (const [group] of stored.list(LEFT_KEY_PREFIX)) this.#left.add(group);
+    for (const [group, number] of stored.list(LEFT_KEY_PREFIX)) {
+      this.#left.set(group, number);
+    }
   }
 
-  onLeft(group: string): void {
+  /** True if the next read will report that messages are gone. */
+  get hasDropped(): boolean {
+    return this.#hasDropped;
+  }
+
+  /**
+   * `messages()` leaves a group, so no restart will continue it. With `isTangled`, not
+   * even this session can bring the unprocessed messages again in their order.
+   */
+  onLeft(group: string, isTangled: boolean): void {
     if (!this.#placeEntries.has(group)) return;
-    this.#left.add(group);
-    this.#journal.set(LEFT_KEY_PREFIX + group, true);
+    const oldest = this.#window.find((entry) => entry.group === group);
+    if (!oldest) return;
+    const session = isTangled ? 0 : oldest.session;
+    this.#left.set(group, session);
+    this.#journal.set(LEFT_KEY_PREFIX + group, session);
   }
 
-  /** Returns the groups that were left with unprocessed messages, and forgets them. */
+  hasLeft(group: string): boolean {
+    return this.#left.has(group);
+  }
+
+  /** Returns the left groups whose messages this session won't bring, and forgets them. */
   takeLeft(): string[] {
-    const groups = [...this.#left];
+    const groups = [...this.#left.keys()].filter(
+      (group) => this.#left.get(group) !== this.#ids.session,
+    );
     for (const group of groups) this.#forgetLeft(group);
     return groups;
-  }
-
-  /** True if a lost session has left unprocessed messages of the group. */
-  hasOrphansOf(group: string): boolean {
-    if (!this.#hasOrphans) return false;
-    const own = this.#window.filter((entry) => entry.group === group);
-    return own.some((entry) => !entry.isProcessed && !this.isCurrent(entry));
   }
 
   onSession(): void {
@@ -291,7 +314,6 @@ export class Inbox {
    */
   onSessionLost(): number {
     this.#ids = { session: this.#ids.session + 1, received: 0, stored: 0 };
-    this.#postponed = [];
     this.#setHasOrphans(this.#window.length > 0);
     return this.#dropIfFull();
   }
@@ -309,14 +331,12 @@ export class Inbox {
    * they fill the outbox. They stay in memory.
    */
   passUnread(): void {
-    if (!this.#allowsUnread || this.#iterations.size > 0) return;
+    if (!this.#allowsUnread || this.#loops.size > 0) return;
     if (this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
     void this.#pass(this.#window.length);
     const dropped = this.#dropIfFull();
     this.#journal.set(PASSED_KEY, true);
-    if (dropped === 0) return;
-    this.#hasDropped = true;
-    this.#owner.onDropped();
+    this.#hasDropped ||= dropped > 0;
   }
 
   isRedelivery({ sequenceId }: MessageFrame): boolean {
@@ -334,15 +354,6 @@ export class Inbox {
   ): void {
     const { session } = this.#ids;
     this.#add({ session, sequenceId, bytes, isProcessed: false }, deliver);
-    for (const postponed of this.#postponed.splice(0)) {
-      this.afterMessage(postponed.sequenceId, postponed.action);
-    }
-  }
-
-  /** Calls `action` once this session's messages up to an id have been routed. */
-  afterMessage(sequenceId: number, action: () => void): void {
-    if (sequenceId <= this.#ids.received) action();
-    else this.#postponed.push({ sequenceId, action });
   }
 
   /** Queues the message that is being routed for the application. */
@@ -387,9 +398,9 @@ export class Inbox {
 
   /**
    * Gives out the messages until the client stops or `signal` is aborted. Each
-   * of several iterations gets all of them. With `acknowledges`, the store knows
-   * of each message first, and the message is processed once every iteration has
-   * asked for more, or has ended.
+   * of several loops gets all of them. With `acknowledges`, the store knows of
+   * each message first, and the message is processed once every loop has asked
+   * for more.
    */
   async *read(
     signal: AbortSignal,
@@ -401,11 +412,11 @@ export class Inbox {
       throw new MessagesDroppedError();
     }
     const feed = new Feed<Message>();
-    this.#iterations.add(feed);
-    if (acknowledges) this.#unfinished.set(feed, new Set());
+    const loop: Loop = { feed, unfinished: new Map(), acknowledges };
+    this.#loops.add(loop);
     signal.addEventListener("abort", () => this.#wake());
     try {
-      // An iteration that starts in the same step must get the first message too.
+      // A loop that starts in the same step must get the first message too.
       await Promise.resolve();
       for (;;) {
         if (this.#isClosed || signal.aborted) return;
@@ -417,13 +428,28 @@ export class Inbox {
         } else if (!feed.isIdle || this.#shareNext()) {
           const message = (await feed.take())!;
           yield message;
-          this.#finish(feed, this.#entries.get(message.processed)!);
+          this.#finish(loop, this.#entryOf(message));
         }
       }
     } finally {
-      this.#iterations.delete(feed);
-      this.#finishAll(feed);
+      this.#end(loop);
     }
+  }
+
+  /**
+   * Calls `action` when a loop gets past the group's messages so far. Returns false,
+   * and never calls it, if all loops are past them already.
+   */
+  afterUnfinished(group: string | undefined, action: () => void): boolean {
+    const lastOf = (messages: Message[]) =>
+      messages.filter((message) => message.group === group).slice(-1);
+    let last = lastOf(this.#unread);
+    if (last.length === 0) {
+      const loops = [...this.#loops];
+      last = loops.flatMap(({ unfinished }) => lastOf([...unfinished.values()]));
+    }
+    for (const message of last) this.#entryOf(message).afterwards = action;
+    return last.length > 0;
   }
 
   /** Reserves a message as the input of a transaction. */
@@ -479,8 +505,10 @@ export class Inbox {
   /** With `keep`, the next client resumes the session. */
   close(keep: boolean): void {
     this.#isClosed = true;
-    const isHandling = [...this.#unfinished.values()].some(({ size }) => size);
-    this.#repeats.close(keep, isHandling);
+    const isHandling = [...this.#loops].some(
+      ({ acknowledges, unfinished }) => acknowledges && unfinished.size > 0,
+    );
+    this.#repeats.close(keep, isHandling || !!this.#unread[0]?.redelivered);
     clearTimeout(this.#ackTimer);
     for (const entry of this.#window) entry.turn?.resolve();
     this.#unread.length = 0;
@@ -488,41 +516,66 @@ export class Inbox {
   }
 
   get #isNextStored(): boolean {
-    const entry = this.#entries.get(this.#unread[0]!.processed)!;
-    return this.#repeats.isStored(entry);
+    return this.#repeats.isStored(this.#entryOf(this.#unread[0]!));
+  }
+
+  #entryOf(message: Message): Entry {
+    return this.#entries.get(message.processed)!;
   }
 
   /**
-   * Moves the oldest unread message to all iterations. Returns false if a
+   * Moves the oldest unread message to all loops. Returns false if a
    * transaction has acknowledged it meanwhile.
    */
   #shareNext(): boolean {
     const message = this.#unread.shift()!;
-    const entry = this.#entries.get(message.processed)!;
-    if (entry.isProcessed) return false;
-    for (const feed of this.#iterations) {
-      const isKept = feed.push(message, entry.bytes);
-      if (isKept) this.#unfinished.get(feed)?.add(entry);
-      else this.#finishAll(feed);
+    const entry = this.#entryOf(message);
+    if (entry.isProcessed) {
+      entry.afterwards?.();
+      return false;
+    }
+    for (const loop of this.#loops) {
+      const isKept = loop.feed.push(message, entry.bytes);
+      if (isKept) loop.unfinished.set(entry, message);
+      // It has fallen so far behind that it will throw.
+      else this.#finishAll(loop);
     }
     return true;
   }
 
-  /** An iteration is done with a message. The last one marks it as processed. */
-  #finish(feed: Feed<Message>, entry: Entry): void {
-    if (!this.#unfinished.get(feed)?.delete(entry)) return;
-    for (const entries of this.#unfinished.values()) {
-      if (entries.has(entry)) return;
+  /** A loop is done with a message. The last one marks it as processed. */
+  #finish(loop: Loop, entry: Entry): void {
+    if (!loop.unfinished.delete(entry) || this.#isClosed) return;
+    entry.afterwards?.();
+    if (!loop.acknowledges || entry.isInTransaction) return;
+    for (const { unfinished } of this.#loops) {
+      if (unfinished.has(entry)) return;
     }
-    if (!entry.isInTransaction) void this.#markProcessed(entry);
+    void this.#markProcessed(entry);
   }
 
-  /** An iteration has ended, or has fallen so far behind that it will throw. */
-  #finishAll(feed: Feed<Message>): void {
-    for (const entry of this.#unfinished.get(feed) ?? []) {
-      this.#finish(feed, entry);
+  #finishAll(loop: Loop): void {
+    for (const entry of loop.unfinished.keys()) this.#finish(loop, entry);
+  }
+
+  /**
+   * An exception looks like `break`, so the end of a loop acknowledges nothing. Its
+   * messages go to the next loop. But running loops have had them, and so can't get
+   * them again: then the one in its hands is a gap.
+   */
+  #end(loop: Loop): void {
+    this.#loops.delete(loop);
+    if (this.#isClosed) return;
+    const open = [...loop.unfinished].filter(([entry]) => !entry.isProcessed);
+    if (loop.acknowledges && this.#loops.size === 0) {
+      for (const [entry, message] of open.reverse()) {
+        loop.unfinished.delete(entry);
+        this.#unread.unshift(Object.assign(message, { redelivered: true }));
+      }
+    } else if (loop.acknowledges && open[0]) {
+      this.#owner.onDropped(open[0][0].group, "doubt");
     }
-    this.#unfinished.delete(feed);
+    this.#finishAll(loop);
   }
 
   #watermarkOf(last: Entry): string {
@@ -560,8 +613,10 @@ export class Inbox {
     if (!this.#isAbove(1)) return 0;
     const dropped = this.#unread.splice(0);
     for (const message of dropped) {
-      void this.#markProcessed(this.#entries.get(message.processed)!);
+      void this.#markProcessed(this.#entryOf(message));
     }
+    const groups = new Set(dropped.map(({ group }) => group));
+    for (const group of groups) this.#owner.onDropped(group, "overflow");
     return dropped.length;
   }
 

@@ -66,9 +66,9 @@ export function optionsOf({
   return frame.type === "joinGroup" ? frame : {};
 }
 
-/** True for a repeated join whose first try may have brought its rewind already. */
-export function rewindsAgain(join: Request): boolean {
-  return join.wasUndone === true && optionsOf(join).rewind !== undefined;
+/** True for a rewind by count or by time, which means other messages at each try. */
+export function isRelative(rewind = ""): boolean {
+  return /^\d+[smh]?$/.test(rewind);
 }
 
 /**
@@ -77,8 +77,7 @@ export function rewindsAgain(join: Request): boolean {
  */
 export function fallsShort(join: Request, { rewound = 0 }: Response): boolean {
   const { rewind = "" } = optionsOf(join);
-  if (!join.isInterrupted) return false;
+  if (!join.isInterrupted || !isRelative(rewind)) return false;
   const isCount = /^\d+$/.test(rewind);
-  const isTime = /^\d+[smh]$/.test(rewind);
-  return isTime || (isCount && rewound >= Number(rewind));
+  return !isCount || rewound >= Number(rewind);
 }

@@ -1,5 +1,5 @@
 /**
- * How far a reader has read a group with history. A place is plain data, and is
+ * How far a group with history has been read. A place is plain data, and is
  * never changed, so an old one can be stored when its message is processed.
  */
 
@@ -15,8 +15,8 @@ export interface Place extends Position {
   /** A later revision, up to which the reader has been told of its gaps. */
   readonly seen?: number;
   /**
-   * Set until the reader's first message. It is the rewind that the reader's join
-   * has asked for, and `revision` is that of the join.
+   * Set from the ack of a join until its first earlier message. It is the rewind that
+   * the join has asked for, and `revision` is that of the join.
    */
   readonly rewind?: string;
 }
@@ -35,18 +35,9 @@ export function formatPosition({ epoch, revision, part }: Position): string {
 /** Whether `position` is new to a reader at `place`. */
 export function isBeyond(position: Position, place: Place): boolean {
   if (place.rewind !== undefined || position.epoch !== place.epoch) return true;
-  return follows(position, place);
-}
-
-/** Ignores the epochs. */
-function follows(one: Position, other: Position): boolean {
-  if (one.revision !== other.revision) return one.revision > other.revision;
-  return (one.part ?? Infinity) > (other.part ?? Infinity);
-}
-
-/** Whether a reader has been continued, but has yet to get its first message. */
-export function awaitsContinuation(place: Place | undefined): boolean {
-  return place?.rewind !== undefined && place.seen !== undefined;
+  const { revision, part = Infinity } = position;
+  if (revision !== place.revision) return revision > place.revision;
+  return part > (place.part ?? Infinity);
 }
 
 /** Returns the place of a reader that gets the message at `position`. */
@@ -54,16 +45,6 @@ export function placeAfter(position: Position, previous?: Place): Place {
   if (previous?.epoch !== position.epoch) return position;
   const seen = previous.seen ?? previous.revision;
   return seen > position.revision ? { ...position, seen } : position;
-}
-
-/**
- * Whether messages may be missing before a reader's first one. Say that it has
- * joined with a rewind of 5, and lost its session before the first of those. The
- * new session asks for 5 again, which may no longer reach back to the join.
- */
-export function skipsStart(first: Position, place: Place): boolean {
-  const isRelative = /^\d+[smh]?$/.test(place.rewind ?? "");
-  return isRelative && awaitsContinuation(place) && follows(first, place);
 }
 
 /**

@@ -92,11 +92,6 @@ export interface Request extends SubmitOptions {
   isInterrupted?: boolean;
   /** True for a join or a leave that is repeated although it may have taken effect. */
   wasUndone?: boolean;
-  /**
-   * True for a join whose reader may get a message from before the last leave. It
-   * needs a gap, because it misses what was sent between that leave and this join.
-   */
-  mayFollowHole?: boolean;
   /** The ticks since it was sent on this socket. */
   age: number;
 }

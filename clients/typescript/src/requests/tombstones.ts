@@ -25,8 +25,8 @@ const NOT_EXECUTED = {
 export class Tombstones {
   readonly #session: Session;
   readonly #requests: Requests;
-  /** True after a 1008 without a tombstone, until a socket has a session. */
-  #isAsking = false;
+  /** The reason of a 1008 without a tombstone, until a socket has a session. */
+  firstReason: string | undefined;
   /**
    * Set from a close for an unreadable frame until a socket has a session. Any
    * request that was sent may be the cause, and would end the next session too.
@@ -50,11 +50,11 @@ export class Tombstones {
    * tombstone, and if that ends before its first frame, it looks like a refused
    * resume. So only the second 1008 in a row shows that there is none.
    */
-  mustAsk({ tombstone }: SocketEnd): boolean {
-    if (tombstone || this.#isAsking) return false;
+  mustAsk({ tombstone, reason }: SocketEnd): boolean {
+    if (tombstone || this.firstReason !== undefined) return false;
     if (!this.#session.current) return false;
-    this.#isAsking = this.#covered().some(({ copies }) => copies > 0);
-    return this.#isAsking;
+    this.firstReason = reason;
+    return true;
   }
 
   /** True if a tombstone would decide any of the outstanding requests. */
@@ -68,7 +68,7 @@ export class Tombstones {
   }
 
   onAttached(): void {
-    this.#isAsking = false;
+    this.firstReason = undefined;
     this.#refusal = undefined;
   }
 

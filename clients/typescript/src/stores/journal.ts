@@ -11,7 +11,8 @@ import type { Store } from "./store.js";
  * older client must not ignore, go on reading the versions of earlier releases,
  * and add a fixture to `test/fixtures`.
  */
-const VERSION = "5";
+const VERSION = "6";
+const PREVIOUS_VERSION = "5";
 const VERSION_KEY = "version";
 
 /**
@@ -42,18 +43,29 @@ export class Journal {
   /**
    * Opens the store, and returns its decoded values. It waits for a client of
    * this store that is stopping. A store that it can't read is closed again, so
-   * that nothing is written to it.
+   * that nothing is written to it. `upgrade` returns the changes that convert a store
+   * of the previous version.
    */
-  async open(): Promise<Stored> {
+  async open(
+    upgrade: (stored: Stored) => Map<string, unknown>,
+  ): Promise<Stored> {
     await handovers.get(this.#store);
     let entries: ReadonlyMap<string, string> | undefined;
     try {
       entries = await this.#store.open(this.#onError);
-      const stored = decode(entries);
+      const values = decode(entries);
+      const version = entries.get(VERSION_KEY);
+      const isOld = version === PREVIOUS_VERSION;
+      const changes = isOld ? upgrade(new Stored(values)) : [];
       this.#isOpen = true;
       globalThis.addEventListener?.("pagehide", this.#flushSoon);
-      if (!entries.has(VERSION_KEY)) this.#changes.set(VERSION_KEY, VERSION);
-      return stored;
+      if (version !== VERSION) this.#changes.set(VERSION_KEY, VERSION);
+      for (const [key, value] of changes) {
+        this.set(key, value);
+        if (value === undefined) values.delete(key);
+        else values.set(key, value);
+      }
+      return new Stored(values);
     } catch (cause) {
       if (entries) await this.#store.close().catch(ignore);
       // The message of a syntax error quotes the text, which may be a token.
@@ -136,18 +148,18 @@ export class Journal {
 }
 
 /** Checks the version first, because another may have values that are not JSON. */
-function decode(entries: ReadonlyMap<string, string>): Stored {
+function decode(entries: ReadonlyMap<string, string>): Map<string, unknown> {
   const version = entries.get(VERSION_KEY) ?? "none";
-  if (entries.size > 0 && version !== VERSION) {
+  if (entries.size > 0 && version !== VERSION && version !== PREVIOUS_VERSION) {
     throw new StoreVersionError(
-      `the store has format ${version}, and this client reads only ${VERSION}`,
+      `the store has format ${version}, and this client reads only ${PREVIOUS_VERSION} and ${VERSION}`,
     );
   }
   const values = new Map<string, unknown>();
   for (const [key, text] of entries) {
     if (key !== VERSION_KEY) values.set(key, JSON.parse(text));
   }
-  return new Stored(values);
+  return values;
 }
 
 /** The values that a store held when it was opened. */

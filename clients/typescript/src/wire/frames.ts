@@ -326,7 +326,19 @@ export interface RemovedFrame {
   event: "removed";
   /** The groups that the session has left. */
   groups: string[];
-  /** A number that is greater for each later removal. */
+  /** A number that is greater for each later removal or addition. */
+  revision: number;
+}
+
+/** Your server has added the session to groups. */
+export interface AddedFrame {
+  /** The kind of frame. */
+  type: "system";
+  /** The kind of system event. */
+  event: "added";
+  /** The groups, also those that the session was in already. */
+  groups: string[];
+  /** A number that is greater for each later removal or addition. */
   revision: number;
 }
 
@@ -351,6 +363,7 @@ export type Downstream =
     } & Tombstone)
   | RenewedFrame
   | RemovedFrame
+  | AddedFrame
   | {
       /** The kind of frame. */
       type: "system";

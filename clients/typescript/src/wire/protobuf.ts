@@ -183,6 +183,7 @@ const SYSTEM: Schema = {
   ],
   1003: ["ended", { 1: integer("knownFrom"), 2: ["executed", "ranges"] }],
   1004: ["removed", { 1: ["groups", "strings"], 2: integer("revision") }],
+  1005: ["added", { 1: ["groups", "strings"], 2: integer("revision") }],
 };
 
 const DOWNSTREAM: Schema = {

@@ -5,6 +5,7 @@
  * @module
  */
 export type {
+  AddedFrame,
   ConnectedFrame,
   Content,
   Downstream,
