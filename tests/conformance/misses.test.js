@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { silentMisses } from "./judge/misses.js";
+import { countNeedlessGaps, silentMisses } from "./judge/misses.js";
 
 /** By the events, the ids of the silent misses. */
 const CASES = {
@@ -31,5 +31,20 @@ for (const [text, expected] of Object.entries(CASES)) {
   test(`${text} has the silent misses [${expected}]`, () => {
     const ids = silentMisses(eventsOf(text)).map(({ id }) => id);
     assert.deepEqual(ids, expected);
+  });
+}
+
+/** By the events, the number of needless gaps. */
+const NEEDLESS = {
+  "send 1, message 1, send 2, message 2": 0,
+  "send 1, send 2, gap, message 2": 0,
+  "send 1, gap, message 1": 1,
+  "send 1, message 1, gap, gap, message 1, send 2, message 2": 2,
+  "send 1, send 2, gap, message 2, send 3, message 3": 0,
+};
+
+for (const [text, expected] of Object.entries(NEEDLESS)) {
+  test(`${text} has ${expected} needless gaps`, () => {
+    assert.equal(countNeedlessGaps(eventsOf(text)), expected);
   });
 }

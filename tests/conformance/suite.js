@@ -13,10 +13,12 @@ import {
 } from "../tools/js/deployment.js";
 import { runKit } from "./commands.js";
 import { MIXES, mixesFor, mixFaults } from "./kit/mix.js";
+import { declareRollbacks } from "./rollback.js";
 import { Stage } from "./kit/stage.js";
 import { KINDS, play } from "./world/kinds.js";
 import { CONFIG, World } from "./world/world.js";
 
+const [SINGLE, CLUSTER] = Object.entries(DEPLOYMENTS);
 const SEED = process.env.ONCEWIRE_SEED ?? 1;
 const WORLDS_OF_EACH_KIND = IS_FULL_SIZE ? 12 : 1;
 const ROUNDS = IS_FULL_SIZE ? 4 : 1;
@@ -51,24 +53,26 @@ export function describeClient(level, adapters, { protocol } = {}) {
   describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
     declareWorlds(level, adapters);
     declareMixes(level, adapters);
+    declareRollbacks(Object.entries(adapters)[0]);
   });
 }
 
-/** The forms take turns, and so do the encodings. */
+/** The forms take turns, and so do the encodings and the deployments. */
 function declareMixes(level, adapters) {
   const forms = Object.entries(adapters);
   for (let turn = 0; turn < WORLDS_OF_EACH_KIND * MIXES.length; turn++) {
     const mix = MIXES[turn % MIXES.length];
     const [form, command] = forms[turn % forms.length];
     const number = turn + 1;
-    test(`mix ${number}, ${form} gets every message or a gap, ${mix.name}`, (t) =>
-      testMix(t, { number, mix, command, level }));
+    const [where, count] = turn % 2 === 1 ? CLUSTER : SINGLE;
+    test(`mix ${number}, ${form} gets every message or a gap, ${mix.name} ${where}`, (t) =>
+      testMix(t, { number, mix, count, command, level }));
   }
 }
 
-async function testMix(t, { number, mix, command, level }) {
-  const { gateways } = await sharedDeployment(1);
-  const options = { command, protocol: "json" };
+async function testMix(t, { number, mix, count, command, level }) {
+  const { gateways } = await sharedDeployment(count);
+  const options = { command, protocol: "json", restGateway: gateways.at(-1) };
   const stage = new Stage(gateways[0], `m${number}`, options);
   try {
     await stage.prepare(t);
@@ -76,7 +80,8 @@ async function testMix(t, { number, mix, command, level }) {
     assert.ok(mixesFor(level, features).includes(mix), "a feature is missing");
     const isProtobuf = features.includes("protobuf") && number % 2 === 0;
     if (isProtobuf) options.protocol = "protobuf";
-    await mixFaults(stage, mix, `${SEED} ${number}`);
+    const counts = await mixFaults(stage, mix, `${SEED} ${number}`, level);
+    t.diagnostic(`${counts.needless} of ${counts.gaps} gaps were needless`);
   } catch (error) {
     const lines = [error.message, commandFor(`mix ${number}`), ...stage.trace];
     throw new Error(lines.join("\n"), { cause: error });
@@ -86,12 +91,11 @@ async function testMix(t, { number, mix, command, level }) {
 /** The forms take turns, and so do the deployments. */
 function declareWorlds(level, adapters) {
   const forms = Object.entries(adapters);
-  const [single, cluster] = Object.entries(DEPLOYMENTS);
   for (let pass = 0; pass < WORLDS_OF_EACH_KIND; pass++) {
     for (const [index, kind] of KINDS.entries()) {
       const number = pass * KINDS.length + index + 1;
       const turn = pass + index;
-      const [where, count] = turn % TURNS_PER_CLUSTER === 1 ? cluster : single;
+      const [where, count] = turn % TURNS_PER_CLUSTER === 1 ? CLUSTER : SINGLE;
       const [form, command] = forms[Math.floor(turn / 2) % forms.length];
       test(`world ${number}, ${form} with ${kind.name} ${where}`, (t) =>
         testWorld(t, { number, kind, count, command, level }));

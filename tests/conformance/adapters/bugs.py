@@ -1,5 +1,7 @@
 """Deliberate bugs, which python.test.js and reference/bugs.test.js must catch. Each function puts one into the client."""
 
+import json
+
 from oncewire_client._client import link
 from oncewire_client._client.inbox import DIRECT, Inbox
 from oncewire_client._client.outbox import Outbox
@@ -53,6 +55,16 @@ def omit_the_direct_gap():
             add_gap(self, name, *arguments)
 
     Inbox.add_gap = add_only_for_groups
+
+
+def report_the_gap_at_once():
+    """A gap overtakes the messages that wait for a slow reader."""
+
+    def report(_self, name, reason):
+        group = {"group": name} if name != DIRECT else {}
+        print(json.dumps({"event": "gap", "reason": reason, **group}), flush=True)
+
+    Inbox.add_gap = report
 
 
 def keep_the_tombstone():

@@ -27,6 +27,7 @@ FEATURES = [
     "badRoutes",
     "everyGap",
     "serverGroups",
+    "reasons",
 ]
 POLL_SECONDS = 0.05
 REJOIN_SECONDS = 0.5
@@ -86,7 +87,7 @@ class Adapter:
     async def serve(self):
         self.spawn(self.watch_session())
         self.spawn(self.answer_requests())
-        direct = self.client.messages(on_gap=lambda: report("gap"))
+        direct = self.client.messages(on_gap=lambda: report("gap", reason=direct.gap_reason))
         self.spawn(self.pass_messages(direct, None))
         for group in self.settings["groups"] + self.settings.get("serverGroups", []):
             self.spawn(self.read(group))
@@ -158,7 +159,8 @@ class Adapter:
 
     def open_reader(self, group):
         def on_gap():
-            report("gap", group=group, error="Removed" if reader.is_removed else None)
+            error = "Removed" if reader.is_removed else None
+            report("gap", group=group, error=error, reason=reader.gap_reason)
 
         reader = self.client.group(group, on_gap=on_gap)
         return reader

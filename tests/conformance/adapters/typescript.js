@@ -27,6 +27,7 @@ const FEATURES = [
   "badRoutes",
   "everyGap",
   "serverGroups",
+  "reasons",
 ];
 /** Around a write to the store, so that kills fall on both sides of it. */
 const STORE_DELAYS_MS = [0, 0, 0, 3, 30];
@@ -36,8 +37,10 @@ let client;
 let isStopping = false;
 /** Resolves when `client` is one whose start has succeeded. */
 let started;
-/** Takes the command `processed`. */
-let onProcessed;
+/** While a message is in hand, what ends its handling with or without an exception. */
+let handling;
+/** Resolves when the loop over `messages()` has ended. */
+let reading;
 /** By reader, its `handle`, and the `gaps` that have been reported. */
 const handles = new Map();
 
@@ -122,9 +125,9 @@ function newClient(settings) {
   client.on("connected", ({ connectionId }) =>
     report("session", { connectionId }),
   );
-  client.on("gap", ({ group, error }) => {
+  client.on("gap", ({ group, error, reason }) => {
     for (const reader of handles.keys()) reportGaps(reader);
-    report("gap", { group, error: error && String(error) });
+    report("gap", { group, reason, error: error && String(error) });
   });
   for (const name of ["disconnected", "renewed", "gap", "sessionLost"]) {
     client.on(name, (event) => console.error(name, JSON.stringify(event)));
@@ -147,7 +150,7 @@ async function start(settings) {
       for (const { type, data, result } of pending) {
         if (type === "publish") void answer({ text: data.text }, result);
       }
-      void readMessages(settings);
+      reading = readMessages(settings);
       return;
     } catch (error) {
       console.error(`the start fails with ${error}`);
@@ -161,7 +164,9 @@ async function readMessages({ isConsumer, isPlain }) {
     const { group, watermark } = message;
     report("message", { group, watermark, ...contentOf(message) });
     if (!isConsumer) continue;
-    await new Promise((resolve) => (onProcessed = resolve));
+    handling = Promise.withResolvers();
+    await handling.promise;
+    handling = undefined;
     if (!isPlain) void message.processed();
   }
 }
@@ -203,9 +208,13 @@ async function runJob(job) {
 }
 
 /** It waits for all calls, so one that outlasts the client shows as a hang. */
-async function stop({ endSession }) {
+async function stop({ endSession, throws }) {
   if (isStopping) return;
   isStopping = true;
+  if (throws && handling) {
+    handling.reject(new Error("the database is down"));
+    await reading.catch(() => {});
+  }
   const options = { graceSeconds: 0 };
   await (endSession ? client?.close(options) : client?.suspend(options));
   await Promise.all(calls);
@@ -231,7 +240,7 @@ const COMMANDS = {
   open: readHandle,
   close: ({ reader }) => handles.get(reader)?.handle.close(),
   work: ({ subscription }) => client.work(subscription, runJob),
-  processed: () => onProcessed(),
+  processed: () => handling?.resolve(),
 };
 
 /** The promise of each command. */

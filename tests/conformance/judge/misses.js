@@ -7,7 +7,7 @@
  * | `send` | `id` | before the server sends a message. Each is stored before the next is sent |
  * | `exit` | | before the session is put out of the group, in a way that the client can't undo |
  * | `message` | `id` | when the application gets the message, or for a consumer, commits it |
- * | `gap` | | when the gap listener is called |
+ * | `gap` | `error`, if it has one | when the gap listener is called |
  */
 
 /**
@@ -34,4 +34,21 @@ export function silentMisses(events) {
     misses.push({ id: send.id, overtakenBy: next?.id });
   }
   return misses;
+}
+
+/** Counts the gaps without an error that lie between two messages of which the second is the next one sent. */
+export function countNeedlessGaps(events) {
+  const sent = events.filter(({ event }) => event === "send");
+  const indexOf = (id) => sent.findIndex((send) => send.id === id);
+  let count = 0;
+  let gaps = 0;
+  let highest = -1;
+  for (const { event, id, error } of events) {
+    if (event === "gap" && !error) gaps++;
+    if (event !== "message" || indexOf(id) <= highest) continue;
+    if (indexOf(id) === highest + 1) count += gaps;
+    gaps = 0;
+    highest = indexOf(id);
+  }
+  return count;
 }

@@ -133,6 +133,9 @@ function causeOf(reader, time, run) {
   const loss = run.between("sessionEnd", settledAt, time);
   if (!loss) return undefined;
   if (group.historyMax === 0) return "no history";
+  if (run.between("tombstoneLost", settledAt, time)) {
+    return "a session without a tombstone, by rule 3.14";
+  }
   if (hasLostJoin(group, settledAt, time, run)) {
     return "a join that was unanswered at the loss";
   }

@@ -22,6 +22,8 @@ export class Client {
   isProcessing = true;
   /** If it is set, it gets each `message` and `gap` with its adapter, and must send `processed` itself. */
   onRead;
+  /** By group, the `reason` of its last gap. */
+  reasons = new Map();
   #trial;
   #command;
   #settings;
@@ -52,7 +54,7 @@ export class Client {
   /** `settings` are the fields of the command. */
   start(settings) {
     Object.assign(this.#settings, settings);
-    this.#tell("start", this.#settings);
+    this.tell("start", this.#settings);
   }
 
   /** Starts another process, with the same directory and settings, apart from `changes`. */
@@ -61,9 +63,16 @@ export class Client {
     this.start(changes);
   }
 
-  stop({ endSession }) {
-    this.#trial.note(`to the adapter: ${show({ do: "stop", endSession })}`);
-    return this.adapter.stop(endSession);
+  stop({ endSession, throws }) {
+    const command = { do: "stop", endSession, throws };
+    this.#trial.note(`to the adapter: ${show(command)}`);
+    return this.adapter.stop(endSession, throws);
+  }
+
+  /** Lets a consumer go on that has a message of `group` in hand, and process all later ones. */
+  resumeProcessing(group) {
+    this.isProcessing = true;
+    this.tell("processed", { group });
   }
 
   kill() {
@@ -71,11 +80,16 @@ export class Client {
     return this.adapter.kill();
   }
 
+  tell(command, fields) {
+    this.#trial.note(`to the adapter: ${show({ do: command, ...fields })}`);
+    this.adapter.tell(command, fields);
+  }
+
   /** Returns the request, for `outcomes`. */
   request(command, fields) {
     const request = { id: this.#requests.length + 1, ...fields };
     this.#requests.push(request);
-    this.#tell(command, request);
+    this.tell(command, request);
     return request;
   }
 
@@ -116,30 +130,28 @@ export class Client {
     await this.adapter.greeted();
   }
 
-  #tell(command, fields) {
-    this.#trial.note(`to the adapter: ${show({ do: command, ...fields })}`);
-    this.adapter.tell(command, fields);
-  }
-
   #onEvent(fields, adapter) {
     const { event, group, text } = fields;
     this.#trial.note(`from the adapter: ${show(fields)}`);
     if (event === "session") this.connectionId = fields.connectionId;
     if (event === "outcome") this.#onOutcome(fields);
     if (event !== "gap" && event !== "message") return;
+    // The worlds judge what handles read.
+    if (fields.reader !== undefined) return;
 
     if (typeof group !== "string" && !this.has("everyGap")) {
       throw new Error(`a ${event} has no group`);
     }
     if (this.onRead) return this.onRead(fields, adapter);
     if (event === "gap") {
+      this.reasons.set(group, fields.reason);
       this.readWithLosses(group).push(fields.error ? LOSS : GAP);
       return;
     }
     if (typeof text !== "string") throw new Error("a message has no text");
     this.readWithLosses(group).push(text);
     if (this.#settings.isConsumer && this.isProcessing) {
-      this.#tell("processed", { group });
+      this.tell("processed", { group });
     }
   }
 

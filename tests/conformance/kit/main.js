@@ -140,7 +140,7 @@ class Kit {
   }
 
   async #runMix({ mix, protocol }) {
-    const { seed } = this.#options;
+    const { seed, level } = this.#options;
     const user = `m${++this.#userCount}`;
     const options = { ...this.#options, protocol };
     const stage = new Stage(this.#deployment.gateways[0], user, options);
@@ -148,7 +148,8 @@ class Kit {
     const repeat = `--only mixes --protocol ${protocol} --seed ${seed}`;
     await this.#attempt({ name, repeat }, stage, async (t) => {
       await stage.prepare(t);
-      await mixFaults(stage, mix, `${seed} ${name}`);
+      const counts = await mixFaults(stage, mix, `${seed} ${name}`, level);
+      stage.note(`${counts.needless} of ${counts.gaps} gaps were needless`);
     });
   }
 

@@ -1,11 +1,12 @@
 /**
  * The random test of the rule that every message arrives, or a gap says so. A *mix* is one run of it. Unlike a world, it
- * has direct messages, and a server that adds and removes the user. It allows repeats and needless gaps.
+ * has direct messages, and a server that adds and removes the user. It allows repeats. It begins with an ordinary day, which
+ * must have no gap, and afterwards only counts the needless ones.
  */
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { silentMisses } from "../judge/misses.js";
+import { countNeedlessGaps, silentMisses } from "../judge/misses.js";
 import { Database } from "../world/database.js";
 import { Dice } from "../world/dice.js";
 import { DIRECT } from "./client.js";
@@ -19,6 +20,8 @@ const RETRY_MS = 300;
 const HANDLING_MS = 300;
 /** The client must know the frame `removed`. */
 const LEVEL_MIN = 3;
+/** From this level on, a session outlasts its token. */
+const RENEWAL_LEVEL = 4;
 
 /** Each has the `settings` for `start`. */
 export const MIXES = [
@@ -38,15 +41,20 @@ export function mixesFor(level, features) {
   );
 }
 
-/** Takes a prepared stage through random steps. Throws if the client misses a message in silence. */
-export async function mixFaults(stage, { settings }, seed) {
+/**
+ * Takes a prepared stage through random steps. Throws if the client misses a message in silence. Returns the number of
+ * `gaps` without an error, and how many of them were `needless`.
+ */
+export async function mixFaults(stage, { settings }, seed, level) {
   const mix = new Mix(stage, seed);
   await mix.start(settings);
+  await mix.haveOrdinaryDay(level);
   if (settings.isConsumer) await mix.killInHandler();
   for (let round = 0; round < ROUNDS; round++) {
     await mix.disturb();
     await mix.settle();
   }
+  return mix.countGaps();
 }
 
 function nameOf(group) {
@@ -65,6 +73,13 @@ class Mix {
   #lastId = 0;
   /** Only a consumer has one. */
   #database;
+  /** False for a client that has no handles, or none together with its way to acknowledge. */
+  #hasHandles;
+  #handleCount = 0;
+  /** The `reader` of each handle that this process has open. */
+  #handles = [];
+  /** True from the client's own end of its session until the next settling. */
+  #hasClosed = false;
 
   constructor(stage, seed) {
     const { client, plain, kept } = stage;
@@ -83,7 +98,12 @@ class Mix {
     if (settings.isConsumer) this.#database = new Database(this);
     stage.client.onRead = (event, adapter) => this.#onRead(event, adapter);
     stage.token.groups = this.#named;
-    stage.token.roles = this.#joined.map((group) => `${ROLES.join}.${group}`);
+    const isPlain = !settings.isConsumer || settings.isPlain;
+    this.#hasHandles = isPlain && stage.client.has("handles");
+    // A handle may join one of the server's groups, and is refused in the other.
+    const viewed = this.#hasHandles ? this.#added.slice(1) : [];
+    const allowed = [...this.#joined, ...viewed];
+    stage.token.roles = allowed.map((group) => `${ROLES.join}.${group}`);
     const serverGroups = this.#added;
     await stage.start({ joins: this.#joined, serverGroups, ...settings });
     // A client can't report a group of which it has never heard.
@@ -106,16 +126,39 @@ class Mix {
     await this.settle();
   }
 
+  /** Nothing here may cause a gap: no session is lost, no right changes, and each reader is crash-safe. */
+  async haveOrdinaryDay(level) {
+    const stage = this.#stage;
+    const before = this.countGaps().gaps;
+    const steps = [
+      () => stage.addToGroup(this.#dice.pick(this.#groups)),
+      () => this.#stall(),
+      () => this.#reconnect(),
+    ];
+    if (level >= RENEWAL_LEVEL) steps.push(() => this.#revoke());
+    if (this.#database) steps.push(() => this.#killAndRestart());
+    else if (this.#hasHandles) steps.push(() => this.#openHandle());
+    for (const step of [...steps, ...steps.toReversed()]) await this.#take(step);
+    await this.settle();
+    const count = this.countGaps().gaps - before;
+    assert.ok(count === 0, `an ordinary day has had ${count} gaps`);
+  }
+
   async disturb() {
-    const dice = this.#dice;
     const steps = this.#steps();
     for (let taken = 0; taken < STEPS_PER_ROUND; taken++) {
-      await dice.pick(steps)();
-      for (const group of this.#events.keys()) {
-        if (dice.pick([true, false])) await this.#send(group);
-      }
-      await sleep(dice.pick(PAUSES_MS));
+      await this.#take(this.#dice.pick(steps));
     }
+  }
+
+  countGaps() {
+    const counts = { gaps: 0, needless: 0 };
+    for (const events of this.#events.values()) {
+      const isPlainGap = ({ event, error }) => event === "gap" && !error;
+      counts.gaps += events.filter(isPlainGap).length;
+      counts.needless += countNeedlessGaps(events);
+    }
+    return counts;
   }
 
   /** Ends the faults. The last misses must get their gaps without the help of a later message. */
@@ -127,7 +170,13 @@ class Mix {
     stage.tap.mend();
     this.#database?.release();
     await this.#restart();
-    for (const group of this.#events.keys()) await this.#untilExplained(group);
+    if (stage.token.groups !== this.#named) await this.#name(this.#named);
+    for (const group of this.#events.keys()) {
+      // An application that has ended its session knows that it is out of these, and has its gap at its return.
+      if (this.#hasClosed && this.#added.includes(group)) continue;
+      await this.#untilExplained(group);
+    }
+    this.#hasClosed = false;
     await this.#reachEachGroup();
   }
 
@@ -148,16 +197,37 @@ class Mix {
       () => this.#stall(),
       () => this.#reconnect(),
       () => this.#reconnect(),
+      () => this.#takeNamedGroup(),
+      () => this.#name(this.#named),
     ];
+    if (this.#hasHandles) {
+      steps.push(
+        () => this.#openHandle(),
+        () => this.#openHandle(),
+        () => this.#closeHandles(),
+        () => this.#closeHandles(),
+      );
+    }
     if (!this.#database) return steps;
     return [
       ...steps,
       () => this.#stop(),
       () => this.#stop(),
+      () => this.#throwInHandler(),
+      () => this.#close(),
       () => this.#hang(),
       () => this.#restart(),
       () => this.#restart(),
     ];
+  }
+
+  async #take(step) {
+    const dice = this.#dice;
+    await step();
+    for (const group of this.#events.keys()) {
+      if (dice.pick([true, false])) await this.#send(group);
+    }
+    await sleep(dice.pick(PAUSES_MS));
   }
 
   async #send(group) {
@@ -178,8 +248,52 @@ class Mix {
   }
 
   #endSession() {
-    for (const group of this.#added) this.#record(group, { event: "exit" });
+    this.#exitAddedGroups();
     return this.#stage.endSession();
+  }
+
+  /** These groups end with the session. So does a group of the token, if only the server has brought it back. */
+  #exitAddedGroups() {
+    const { groups } = this.#stage.token;
+    const unnamed = this.#named.filter((group) => !groups.includes(group));
+    for (const group of [...this.#added, ...unnamed]) {
+      this.#record(group, { event: "exit" });
+    }
+  }
+
+  #revoke() {
+    const stage = this.#stage;
+    stage.note("the server revokes the tokens");
+    return stage.hub.revokeTokens(stage.token.user);
+  }
+
+  #takeNamedGroup() {
+    const taken = this.#dice.pick(this.#named);
+    return this.#name(this.#named.filter((group) => group !== taken));
+  }
+
+  /** Gives the client a token that lists `groups`. A client that can't refresh loses its session by that. */
+  #name(groups) {
+    this.#stage.note(`the next tokens list ${groups}`);
+    this.#stage.token.groups = groups;
+    this.#exitAddedGroups();
+    return this.#revoke();
+  }
+
+  /** A view comes and goes, which must not disturb the loop over the same group. */
+  #openHandle() {
+    const { client } = this.#stage;
+    const group = this.#dice.pick([...this.#named, ...this.#added]);
+    const reader = `handle ${++this.#handleCount}`;
+    if (client.adapter.isStopping) return;
+    this.#handles.push(reader);
+    client.tell("open", { reader, group });
+  }
+
+  #closeHandles() {
+    const { client } = this.#stage;
+    if (client.adapter.isStopping) return;
+    for (const reader of this.#handles.splice(0)) client.tell("close", { reader });
   }
 
   #stall() {
@@ -207,16 +321,41 @@ class Mix {
     this.#database.release();
   }
 
+  async #killAndRestart() {
+    await this.#stage.client.kill();
+    await this.#restart();
+  }
+
+  async #throwInHandler() {
+    const stage = this.#stage;
+    if (stage.client.adapter.isStopping) return;
+    this.#hang();
+    await this.#send(DIRECT);
+    await stage.allowTime(() => this.#database.hangingCount > 0);
+    await stage.client.stop({ endSession: false, throws: true });
+    this.#database.release();
+  }
+
+  async #close() {
+    const { client } = this.#stage;
+    if (client.adapter.isStopping) return;
+    this.#exitAddedGroups();
+    this.#hasClosed = true;
+    await client.stop({ endSession: true });
+    this.#database.release();
+  }
+
   async #restart() {
     const { client } = this.#stage;
     if (!client.adapter.isStopping) return;
+    this.#handles = [];
     await client.restart({ watermark: this.#database.watermark });
     for (const group of this.#joined) client.request("join", { group });
   }
 
   #onRead(fields, adapter) {
-    const { event, group, text } = fields;
-    if (event === "gap") return this.#record(group, { event });
+    const { event, group, text, error } = fields;
+    if (event === "gap") return this.#record(group, { event, error });
     const commit = () => this.#record(group, { event, id: Number(text) });
     if (this.#database) void this.#database.process(fields, adapter, commit);
     else commit();

@@ -38,12 +38,12 @@ export class Stage extends Trial {
   /** The messages that the hub has stored. */
   #log = [];
 
-  /** `options` are the kit's, with one `protocol`. */
+  /** `options` are the kit's, with one `protocol`. With `restGateway`, the server calls that one. */
   constructor(gateway, user, options) {
     super(options.patienceMs);
     this.#gateway = gateway;
     this.#options = options;
-    this.hub = new Hub(gateway.endpoint);
+    this.hub = new Hub((options.restGateway ?? gateway).endpoint);
     this.token = { user, roles: Object.values(ROLES), groups: [] };
     /** Two groups without history, two with a history of 100 messages, and one with 20. */
     this.plain = `plain.${user}`;
@@ -290,6 +290,13 @@ export class Stage extends Trial {
     return this.until(`the event gap for ${group ?? "direct messages"}`, () =>
       this.client.read(group).includes(GAP),
     );
+  }
+
+  /** The group's last gap must have this reason, if the client gives any. */
+  expectReason(group, expected) {
+    if (!this.client.has("reasons")) return;
+    const reason = this.client.reasons.get(group);
+    assert.equal(reason, expected, `the gap's reason is not ${expected}`);
   }
 
   /** Sends `text` to the group, and waits until the application has it. */

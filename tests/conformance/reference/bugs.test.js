@@ -20,6 +20,7 @@ const PYTHON_BUGS = {
   ],
   2.12: ["keep_the_tombstone"],
   2.13: ["omit_the_direct_gap"],
+  2.14: ["report_the_gap_at_once"],
 };
 
 for (const level of LEVELS) {

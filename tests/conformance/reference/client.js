@@ -173,7 +173,8 @@ export class Client {
     if (name === "pong") this.#silenceFactor = 1;
     if (name === "ack") this.requests.onAck(frame);
     if (name === "message") this.#onMessage(frame);
-    if (name === "removed" && this.level >= 3) this.#onRemoved(frame);
+    const isNotice = name === "added" || name === "removed";
+    if (isNotice && this.level >= 3) this.#onNotice(frame);
     if (name === "renewed" && this.level >= 4) {
       this.session.removals = frame.removals ?? 0;
       this.groups.onRenewed(frame);
@@ -185,7 +186,7 @@ export class Client {
     const sequenceId = this.breaks("1.15") ? this.#lastSequenceId : 0;
     this.session = { ...frame, sequenceId, removals: 0, resumeCount: 0 };
     this.session.subject = this.#subject();
-    this.session.removedAt = 0;
+    this.session.noticeAt = 0;
     const hasLostSession = this.#firstToken !== undefined;
     this.#firstToken ??= frame.reconnectionToken;
     if (this.breaks("1.2")) this.session.reconnectionToken = this.#firstToken;
@@ -213,10 +214,11 @@ export class Client {
     else this.report("message", { text: message.data });
   }
 
-  #onRemoved({ groups, revision }) {
-    if (revision <= this.session.removedAt && !this.breaks("3.11")) return;
-    this.session.removedAt = revision;
-    this.groups.onRemoved(groups);
+  #onNotice({ event, groups, revision }) {
+    if (revision <= this.session.noticeAt && !this.breaks("3.11")) return;
+    this.session.noticeAt = revision;
+    if (event === "removed") this.groups.onRemoved(groups);
+    else if (!this.breaks("3.13")) this.groups.onAdded(groups);
   }
 
   #onClose(code) {
@@ -231,7 +233,8 @@ export class Client {
     if (!isOver && !(this.breaks("1.11") && code === 1013)) return;
 
     const mayAsk = this.level >= 2 && !this.breaks("2.3") && !session.hasAsked;
-    if (mayAsk && !session.tombstone && this.requests.hasUnanswered) {
+    const needsTombstone = this.level >= 3 || this.requests.hasUnanswered;
+    if (mayAsk && !session.tombstone && needsTombstone) {
       session.hasAsked = true;
       return;
     }
@@ -239,7 +242,7 @@ export class Client {
     this.#lastSequenceId = session.sequenceId;
     const keepsUrl = session.hadNormalClose && this.breaks("1.17");
     this.#needsUrl = !keepsUrl && !this.breaks("1.1");
-    this.groups.onSessionLost();
+    this.groups.onSessionLost(!session.tombstone && !this.breaks("3.14"));
     this.requests.onSessionLost(session);
   }
 }

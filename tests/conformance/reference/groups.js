@@ -11,6 +11,8 @@ class Group {
   isLost = false;
   /** True if it was lost through `removed`, so that the session may be in it again. */
   wasRemoved = false;
+  /** True if no continuation ends its interruption without a gap. */
+  isInDoubt = false;
   place;
   /** True while its messages are dropped until the ack of a continuation. */
   isContinuing = false;
@@ -114,6 +116,13 @@ export class Groups {
     }
   }
 
+  onAdded(names) {
+    for (const name of names) {
+      const group = this.#get(name);
+      if (!group.isContinuing) this.#enter(group);
+    }
+  }
+
   onRemoved(names) {
     const { breaks } = this.#client;
     for (const name of names) {
@@ -133,7 +142,7 @@ export class Groups {
     }
   }
 
-  onSessionLost() {
+  onSessionLost(isInDoubt) {
     const { breaks, level, requests } = this.#client;
     const countsJoins =
       level >= 2 && !breaks("no gap after an unanswered join");
@@ -143,6 +152,7 @@ export class Groups {
       if (countsJoins && requests.isJoining(group.name)) {
         group.isInterrupted = true;
       }
+      group.isInDoubt ||= isInDoubt && group.isInterrupted;
       group.isContinuing = false;
       group.dropThrough = 0;
     }
@@ -177,6 +187,7 @@ export class Groups {
   #enter(group) {
     if (group.isInterrupted) this.#client.report("gap", { group: group.name });
     group.isInterrupted = false;
+    group.isInDoubt = false;
     group.isLost = false;
     group.isRead = true;
   }
@@ -219,9 +230,8 @@ export class Groups {
       group.isContinuing = false;
       if (outcome !== "acknowledged") return this.#lose(group, outcome);
       group.dropThrough = ack.rewoundAfter ?? 0;
-      if (ack.complete || (breaks("3.7") && ack.rewound > 10)) {
-        group.isInterrupted = false;
-      }
+      const isComplete = ack.complete || (breaks("3.7") && ack.rewound > 10);
+      if (isComplete && !group.isInDoubt) group.isInterrupted = false;
       if (!breaks("late gap")) this.#enter(group);
       if (!ack.rewound && !breaks("3.7")) group.place = ack.position;
     });

@@ -77,6 +77,7 @@ const LOST_SESSIONS = [
       await stage.untilGap(DIRECT);
       await deliverDirectly(stage, "c");
       assert.deepEqual(read, ["a", "b", GAP, "c"]);
+      stage.expectReason(DIRECT, "session");
     },
   },
   {
@@ -107,6 +108,132 @@ const LOST_SESSIONS = [
       await stage.untilGap(plain);
     },
   },
+  {
+    rule: "2.13",
+    title: "so has a restart after the client has ended the session itself",
+    needs: needs("store"),
+    async run(stage) {
+      const { client, plain } = stage;
+      await stage.start({ isConsumer: true, isPlain: true, joins: [plain] });
+      await stage.deliver(plain, "a");
+      await stage.allowTime(() => false);
+      await client.stop({ endSession: true });
+      if (!client.has("endSession")) await stage.endSession();
+      await stage.send(plain, "missed");
+      await client.restart();
+      await stage.ask("join", plain);
+      await stage.untilGap(plain);
+      await stage.deliver(plain, "b");
+      await stage.expectRead(plain, ["a", GAP, "b"], ["a", "a", GAP, "b"]);
+      await stage.untilGap(DIRECT);
+    },
+  },
+  {
+    rule: "3.14",
+    title: "a session that has left no tombstone is a gap in spite of history",
+    needs: needs(),
+    async run(stage) {
+      const { kept } = stage;
+      await startJoined(stage, kept);
+      await stage.loseSession();
+      await stage.send(kept, "b");
+      await stage.untilNewSession({ loses: ({ event }) => event === "ended" });
+      await stage.expectRead(kept, ["a", GAP, "b"]);
+      stage.expectReason(kept, "doubt");
+
+      // An open socket gets no tombstone, so the client must ask for it.
+      stage.tap.mend();
+      await stage.endSessionWith(1008);
+      await stage.send(kept, "c");
+      await stage.expectRead(kept, ["a", GAP, "b", "c"]);
+    },
+  },
+];
+
+/** Starts a consumer with the client's defaults, which has "a" in hand. */
+async function startWithMessageInHand(stage) {
+  const { client, plain } = stage;
+  await stage.start({ isConsumer: true, isPlain: true, joins: [plain] });
+  client.isProcessing = false;
+  await stage.deliver(plain, "a");
+}
+
+const SLOW_READERS = [
+  {
+    rule: "2.11",
+    title: "a message whose handler has thrown comes again after a restart",
+    needs: needs("store"),
+    async run(stage) {
+      const { client, plain } = stage;
+      await startWithMessageInHand(stage);
+      await client.stop({ endSession: false, throws: true });
+      client.isProcessing = true;
+      await client.restart();
+      await stage.ask("join", plain);
+      await stage.expectRead(plain, ["a", "a"]);
+    },
+  },
+  {
+    rule: "2.14",
+    title: "a slow reader has the gap after the earlier messages",
+    needs: needs("store"),
+    async run(stage) {
+      const { client, plain } = stage;
+      await startWithMessageInHand(stage);
+      await stage.send(plain, "b", "c");
+      await stage.untilForwarded("c");
+      await stage.allowTime(() => false);
+      await stage.loseSession();
+      await stage.send(plain, "missed");
+      await stage.untilNewSession();
+      await stage.untilAnswered("joinGroup");
+      await stage.allowTime(() => client.read(plain).includes(GAP));
+      client.resumeProcessing(plain);
+      await stage.deliver(plain, "d");
+      const before = client.read(plain).at(-2);
+      assert.ok(before === GAP, `"${before}" has come after the last gap`);
+    },
+  },
+];
+
+const ADDITIONS = [
+  {
+    rule: "3.13",
+    title: "a quiet group that the server has added is lost with the session",
+    needs: needs("serverGroups"),
+    async run(stage) {
+      const { client, plain, tap } = stage;
+      stage.token.roles = [ROLES.send];
+      await stage.start({ serverGroups: [plain] });
+      await stage.addToGroup(plain);
+      await stage.until("the frame added", () => tap.frames("added").length > 0);
+      // The client has had that frame once it has a later message.
+      await deliverDirectly(stage, "later");
+      await stage.loseSession();
+      await stage.untilNewSession();
+      await stage.until(`the event gap for ${plain}`, () =>
+        client.readWithLosses(plain).some(isGap),
+      );
+      stage.expectReason(plain, "session");
+    },
+  },
+  {
+    rule: "3.13",
+    title: "the return to a quiet group is a gap",
+    needs: needs(),
+    async run(stage) {
+      const { plain } = stage;
+      await startJoined(stage, plain);
+      await stage.removeFromGroup(plain);
+      await untilLost(stage, plain, "a");
+      const read = stage.client.readWithLosses(plain);
+      const start = read.length;
+      await stage.addToGroup(plain);
+      await stage.until(`the event gap for ${plain}`, () =>
+        read.slice(start).includes(GAP),
+      );
+    },
+  },
 ];
 
 const REMOVALS = [
@@ -133,7 +260,9 @@ const REMOVALS = [
       await startJoined(stage, stage.kept);
       await stage.removeFromGroup(stage.kept);
       await untilLost(stage, stage.kept, "a");
+      stage.expectReason(stage.kept, "removal");
       await expectReturn(stage, stage.kept);
+      stage.expectReason(stage.kept, "removal");
     },
   },
   {
@@ -162,6 +291,7 @@ const REMOVALS = [
       stage.token.roles = [];
       await stage.untilNewSession();
       await untilLost(stage, kept, "a");
+      stage.expectReason(kept, "permission");
       await stage.client.outcomes([
         stage.client.request("leave", { group: kept }),
       ]);
@@ -203,4 +333,4 @@ const REMOVALS = [
   },
 ];
 
-export const EVERY_GAP = [...LOST_SESSIONS, ...REMOVALS];
+export const EVERY_GAP = [...LOST_SESSIONS, ...SLOW_READERS, ...ADDITIONS, ...REMOVALS];

@@ -56,7 +56,7 @@ const RENEWED = {
   3: ["interrupted", "string", "repeated"],
   4: ["named", "string", "repeated"],
 };
-const REMOVED = {
+const NOTICE = {
   1: ["groups", "string", "repeated"],
   2: ["revision", "number"],
 };
@@ -70,7 +70,8 @@ const SYSTEM = {
   2: ["disconnected", { 2: ["message", "string"] }],
   1002: ["renewed", RENEWED],
   1003: ["ended", ENDED],
-  1004: ["removed", REMOVED],
+  1004: ["removed", NOTICE],
+  1005: ["added", NOTICE],
   ...FUTURE,
 };
 const DOWN = {

@@ -71,9 +71,9 @@ export class Adapter {
   }
 
   /** Like `kill`, this waits until all of its events are read. */
-  stop(endSession) {
+  stop(endSession, throws) {
     this.isStopping = true;
-    this.tell("stop", { endSession });
+    this.tell("stop", { endSession, throws });
     const hasEnded = () => !running.has(this);
     return this.#trial.until("the adapter's exit after stop", hasEnded);
   }

@@ -24,7 +24,7 @@ use url::{Position, Url};
 
 use command::{Command, Request, Start};
 
-const FEATURES: [&str; 12] = [
+const FEATURES: [&str; 13] = [
     "protobuf",
     "noEcho",
     "leave",
@@ -37,6 +37,7 @@ const FEATURES: [&str; 12] = [
     "badRoutes",
     "everyGap",
     "serverGroups",
+    "reasons",
 ];
 /// The file with the id of the latest session. The client does not name a session that it resumes.
 const SESSION_FILE: &str = "connection-id";
@@ -224,8 +225,13 @@ fn on_event(event: Event) {
                 write(&json!({"event": "session", "connectionId": connection_id.as_str()}));
             }
         }
-        Event::Gap { group, error } => {
-            let mut event = json!({"event": "gap"});
+        Event::Gap {
+            group,
+            error,
+            reason,
+            ..
+        } => {
+            let mut event = json!({"event": "gap", "reason": reason.as_str()});
             if let Some(group) = group {
                 event["group"] = group.as_str().into();
             }
