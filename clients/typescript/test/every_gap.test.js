@@ -496,3 +496,93 @@ for (const way of ["handle", "join", "consumer"]) {
     });
   }
 }
+
+test("a reloaded tab has a gap in a group that it opens again without a rewind", async (t) => {
+  const scene = await sceneOf(t, "kept");
+  // Like a `sessionStore`, it is not on disk.
+  const store = memoryStore();
+  const first = await scene.start({ store });
+  await first.group(scene.group).ready;
+  await first.suspend();
+  await scene.send(1);
+  const handle = (await scene.start({ store })).group(scene.group);
+  void scene.read(handle);
+  await handle.ready;
+  await scene.send(2);
+  await scene.logged(2);
+  assert.deepEqual([scene.log, handle.gaps], [["gap", 2], 1]);
+});
+
+for (const mayJoin of [true, false]) {
+  test(`a handle that ${mayJoin ? "is closed" : "is refused"} does not disturb a loop in a group that the server has added`, async (t) => {
+    const scene = await sceneOf(t);
+    if (!mayJoin) scene.claims.roles = [SEND];
+    void scene.read(await WAYS.server(scene));
+    await scene.send(1);
+    await scene.logged(1);
+    const handle = scene.client.group(scene.group);
+    const outcome = await handle.ready.then(
+      () => "joined",
+      ({ code }) => code,
+    );
+    assert.equal(outcome, mayJoin ? "joined" : "Forbidden");
+    handle.close();
+    await scene.send(2);
+    await scene.offline();
+    await scene.send(3);
+    await scene.logged(3);
+    assert.deepEqual(scene.log, [1, 2, 3]);
+    assert.ok(!scene.sent.includes("leaveGroup"));
+  });
+}
+
+test("a handle that was closed after a removal leaves the gap of the return to the next one", async (t) => {
+  const scene = await sceneOf(t);
+  const first = await WAYS.handle(scene);
+  await scene.remove();
+  await scene.logged("out");
+  first.close();
+  await scene.send(1);
+  await scene.add();
+  const second = scene.client.group(scene.group);
+  void scene.read(second);
+  await second.ready;
+  await scene.send(2);
+  await scene.logged(2);
+  assert.deepEqual([scene.log, second.gaps], [["out", "gap", 2], 1]);
+});
+
+test("a slow handle has its gap at once, and again after the earlier messages", async (t) => {
+  const scene = await sceneOf(t);
+  const handle = await WAYS.handle(scene);
+  await scene.send(1);
+  await scene.send(2);
+  await scene.offline();
+  await scene.loseSession();
+  await scene.logged("gap");
+  void scene.read(handle);
+  await scene.send(3);
+  await scene.logged(3);
+  assert.deepEqual([scene.log, handle.gaps], [["gap", 1, 2, "gap", 3], 1]);
+});
+
+test("with a fileStore, the next loop gets the message at which a loop has ended, unless that was processed", async (t) => {
+  const scene = await sceneOf(t);
+  const store = fileStore(await temporaryDirectory(t));
+  const client = await scene.start({ store });
+  for (const json of [1, 2]) await scene.sendDirect(json);
+  const got = [];
+  for (const isDone of [false, true, true]) {
+    const loop = client.messages();
+    const message = await next(loop);
+    got.push([message.data.json, message.redelivered]);
+    if (isDone) await message.processed();
+    await loop.return();
+  }
+  const expected = [
+    [1, undefined],
+    [1, true],
+    [2, undefined],
+  ];
+  assert.deepEqual([got, scene.log], [expected, []]);
+});
