@@ -121,6 +121,14 @@ fn an_addition_is_reported_to_a_member_too() {
 }
 
 #[test]
+fn only_the_last_of_equal_additions_is_kept() {
+    let mut world = World::new();
+    let ann = world.open_silently(ann_in(&[]));
+    world.execute_all([add("g"), add("h"), add("g"), add("h")]);
+    world.expect_on_each_resume(&ann, &["added [g] @4", "added [h] @5"]);
+}
+
+#[test]
 fn a_session_that_is_not_extended_gets_no_notice_and_the_same_sequence_ids() {
     let mut world = World::new();
     let ann = world.open_in("ann", &["g"]);

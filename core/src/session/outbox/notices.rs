@@ -19,6 +19,10 @@ use super::replies::ReplyContent;
 use crate::log::{MembershipNotice, Offset};
 use crate::wire::{Downstream, GroupName, SequenceId, Subprotocol, allocation_bytes};
 
+/// How many of the newest notices an addition is compared with. An application may add a session to its groups at each of
+/// the user's requests, which must not fill a quiet session's outbox.
+const SEARCHED_MAX: usize = 64;
+
 /// What the application has done to a session's groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipChange {
@@ -34,6 +38,20 @@ pub(super) struct Notices {
     notices: VecDeque<(MembershipChange, MembershipNotice)>,
     /// Their memory, in bytes.
     bytes: usize,
+}
+
+impl Notices {
+    /// Removes a recent addition that `newer` repeats with no message between them, and returns true if there was one.
+    fn remove_addition_like(&mut self, newer: &MembershipNotice) -> bool {
+        let mut recent = self.notices.iter().enumerate().rev().take(SEARCHED_MAX);
+        let found = recent.find(|(_, (change, notice))| {
+            *change == MembershipChange::Added
+                && notice.after == newer.after
+                && notice.groups == newer.groups
+        });
+        let index = found.map(|(index, _)| index);
+        index.and_then(|index| self.notices.remove(index)).is_some()
+    }
 }
 
 impl Outbox {
@@ -92,8 +110,13 @@ impl Outbox {
         if self.is_freed {
             return;
         }
-        let bytes = memory_bytes(&notice);
         let kept = self.notices.get_or_insert_default();
+        let is_replaced = change == MembershipChange::Added && kept.remove_addition_like(&notice);
+        let bytes = if is_replaced {
+            0
+        } else {
+            memory_bytes(&notice)
+        };
         kept.notices.push_back((change, notice));
         kept.bytes += bytes;
         self.on_added(0, bytes);
