@@ -351,7 +351,7 @@ impl Client {
             }
             match unread.ok_or_else(|| self.handle.stop_error())? {
                 Unread::Message(received, _bytes) => {
-                    self.reading.is_handling.store(true, Ordering::Relaxed);
+                    self.reading.is_handling.store(true, Ordering::SeqCst);
                     return Ok(received);
                 }
                 Unread::Gap(gap, _bytes) => {

@@ -47,7 +47,7 @@ pub enum Event {
     /// Messages may be missing, so the application should reload its data. The event comes before any later message
     /// of the same group, or before any later direct message.
     ///
-    /// If the application has yet to finish earlier messages of the group, the event comes at once, and again when it reads
+    /// If the application has yet to finish earlier messages, the event comes at once, and again when it reads
     /// on past them. So an old message can't overwrite the last reload.
     #[non_exhaustive]
     Gap {
@@ -80,7 +80,7 @@ pub enum Event {
     StoreFailed(Arc<io::Error>),
 }
 
-/// Why messages may be missing. All of Oncewire's clients have the same reasons.
+/// Why messages may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GapReason {

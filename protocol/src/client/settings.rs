@@ -74,8 +74,8 @@ pub struct ClientSettings {
     /// know their ack ids, so they may execute twice. If false, they are reported as
     /// [`Unknown`](super::Outcome::Unknown).
     pub resend_to_new_session: bool,
-    /// If true, the client asks for the tombstone of each session that ends. With unanswered publishes or settlements, it asks
-    /// even beyond `recovery_window_ms`. A publish that was executed is then done, and one that was not is sent in
+    /// If true, the client asks for the tombstone of a session that ends. Beyond `recovery_window_ms`, it asks only with
+    /// unanswered publishes or settlements. A publish that was executed is then done, and one that was not is sent in
     /// the next session, unless that has another user. The driver must put `oncewire_client` in the URL of a
     /// new session, `confirm_resume` must be on, and `requests_before_connected` must be off.
     pub use_tombstones: bool,

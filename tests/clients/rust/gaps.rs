@@ -346,3 +346,40 @@ fn the_command_listen_reports_each_gap() {
         assert_eq!(next_notice().await, "messages of g may be missing");
     });
 }
+
+#[test]
+fn a_return_follows_the_repeat_of_its_removal_for_a_slow_reader() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(with_store(hub)).await;
+        let connection_id = events.connection_id().await;
+        for group in ["g", "busy"] {
+            with_timeout(client.join(group)).await.unwrap();
+            hub.publish(group, ["1"]).await;
+        }
+        remove(hub, "g", &connection_id).await;
+        settle(&client).await;
+        next(&client).await;
+        next(&client).await;
+        add(hub, "g", &connection_id).await;
+        hub.publish("g", ["2"]).await;
+        settle(&client).await;
+        next(&client).await;
+        assert_eq!(events.gaps(), ["out of g", "g", "out of g", "g"]);
+    });
+}
+
+#[test]
+fn after_a_close_the_gaps_that_the_client_cannot_remember_come_at_once() {
+    run(Setup::Json, async |hub| {
+        let client = with_timeout(with_store(hub).connect()).await.unwrap();
+        let joins = (0..1002).map(|number| client.join(format!("g{number:04}")));
+        with_timeout(futures_util::future::try_join_all(joins))
+            .await
+            .unwrap();
+        with_timeout(client.close()).await.unwrap();
+
+        let (client, mut events) = Events::connect(with_store(hub)).await;
+        settle(&client).await;
+        assert_eq!(events.gaps(), ["g1000", "g1001"]);
+    });
+}

@@ -191,7 +191,7 @@ class Groups:
             self._awaiting_removal.discard(name)
             group = self._edit(name)
             if group.wish is Wish.JOIN and not group.is_added_by_server:
-                # The server may be adding the session again.
+                # An `added` frame may be on its way when the application leaves.
                 self._possible_members.add(name)
             group.on_removed(self._inbox, "removal")
 

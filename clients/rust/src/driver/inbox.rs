@@ -40,8 +40,6 @@ struct InboxEntry {
 pub(super) struct Unprocessed<'a> {
     /// Those of the current session. The next process misses these messages only if it can't resume.
     pub current: BTreeSet<&'a GroupName>,
-    /// True if the current session has unprocessed direct messages.
-    has_current_direct: bool,
     /// Those of lost sessions. `None` stands for direct messages.
     pub lost: BTreeSet<Option<&'a GroupName>>,
     /// True if `lost` is incomplete.
@@ -49,12 +47,6 @@ pub(super) struct Unprocessed<'a> {
 }
 
 impl Unprocessed<'_> {
-    /// Returns true if any messages of this group, or direct messages, may be unprocessed.
-    fn has(&self, group: Option<&GroupName>) -> bool {
-        let is_current = group.map_or(self.has_current_direct, |name| self.current.contains(name));
-        is_current || self.has_lost(group)
-    }
-
     /// Returns true if a lost session's messages of this group, or its direct messages, may be unprocessed.
     pub fn has_lost(&self, group: Option<&GroupName>) -> bool {
         self.has_untracked || self.lost.contains(&group)
@@ -88,8 +80,6 @@ pub(super) struct Inbox {
     has_untracked_leftovers: bool,
     /// With `Acknowledge::Next`, the message that the application is handling.
     taken: Option<Watermark>,
-    /// The group of the last message for the application, where `Some(None)` stands for a direct message.
-    last_group: Option<Option<GroupName>>,
     /// The current session's messages up to and including this sequence id are all processed.
     pub processed: SequenceId,
     /// The application's own latest state, which is saved in the client's store.
@@ -119,7 +109,6 @@ impl Inbox {
             leftovers: HashMap::new(),
             has_untracked_leftovers: false,
             taken: None,
-            last_group: None,
             processed,
             state,
         }
@@ -128,7 +117,6 @@ impl Inbox {
     pub fn unprocessed(&self) -> Unprocessed<'_> {
         let entries = self.entries.iter().filter(|entry| !entry.is_processed);
         Unprocessed {
-            has_current_direct: entries.clone().any(|entry| entry.group.is_none()),
             current: entries.filter_map(|entry| entry.group.as_ref()).collect(),
             lost: self.leftovers.values().map(Option::as_ref).collect(),
             has_untracked: self.has_untracked_leftovers,
@@ -207,26 +195,21 @@ impl Inbox {
         }
         let messages = self.messages.clone();
         let unread = UnreadBytes::add(&self.unread_bytes, received.backlog_bytes());
-        self.last_group = Some(received.group().cloned());
         session.notify(move || drop(messages.send(Unread::Message(received, unread))));
     }
 
-    /// Queues each of `session.gaps` behind the messages of its group, if the application has yet to finish any. Call it
+    /// Queues `session.gaps` behind the messages and gaps that the application has yet to finish, if there are any. Call it
     /// before a later message is tracked.
     pub fn queue_gaps(&self, session: &mut Session) {
         if session.gaps.is_empty() {
             return;
         }
-        let unprocessed = self.unprocessed();
-        let is_handling = self.reading.is_handling.load(Ordering::Relaxed);
+        // In this order, because a message stops counting as unread only once it is being handled.
+        let has_unread = self.unread_bytes.load(Ordering::SeqCst) > 0;
+        let is_behind = has_unread || self.reading.is_handling.load(Ordering::SeqCst);
+        let is_unwanted = self.is_unattended() && self.is_over_limit();
         for gap in std::mem::take(&mut session.gaps) {
-            let Event::Gap { group, .. } = &gap else {
-                continue;
-            };
-            let is_unprocessed = unprocessed.has(group.as_ref()) || self.last_passed.is_some();
-            let is_in_hand = is_handling && self.last_group.as_ref() == Some(group);
-            let is_unwanted = self.is_unattended() && self.is_over_limit();
-            if (is_unprocessed || is_in_hand) && !is_unwanted {
+            if is_behind && !is_unwanted {
                 let bytes = UnreadBytes::add(&self.unread_bytes, UNREAD_BYTES);
                 let unread = Unread::Gap(Box::new(gap), bytes);
                 let messages = self.messages.clone();

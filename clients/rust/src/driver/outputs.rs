@@ -79,6 +79,9 @@ impl Driver {
             {
                 received = ServerMessage::Unknown;
             }
+            ServerMessage::Control(Downstream::Pong) if !self.is_ignoring_messages => {
+                self.groups.on_quiet(&mut self.session);
+            }
             ServerMessage::Control(Downstream::Ended(_)) => self.has_tombstone = true,
             ServerMessage::Control(Downstream::Renewed { groups, .. }) => {
                 self.groups.on_renewed(&mut self.session, groups);

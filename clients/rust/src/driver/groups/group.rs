@@ -80,6 +80,12 @@ impl Group {
         self.is_joined || self.is_named
     }
 
+    /// Returns true if the client takes the session to be in the group.
+    pub fn is_in(&self) -> bool {
+        let is_reading = matches!(self.state, State::Reading { .. });
+        is_reading && !self.is_out && (self.is_member() || self.is_added)
+    }
+
     /// Notes that the session is in the group. Returns true if that is news.
     pub fn on_seen(&mut self) -> bool {
         let was_known = !self.is_out && (self.is_member() || self.is_added);

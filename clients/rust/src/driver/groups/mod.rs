@@ -35,6 +35,7 @@ const LOST_GROUPS_MAX: usize = 1000;
 
 const NOT_NAMED: &str = "the new session's token does not name the group";
 const SESSION_ENDED: &str = "the session that the server had added to the group is lost";
+const NOT_IN_GROUP: &str = "the session is no longer in the group";
 const REMOVED: &str = "the server has removed the session from the group";
 
 /// What the client's store keeps of `Groups`.
@@ -66,6 +67,8 @@ pub(super) struct Groups {
     formerly_named: BTreeSet<GroupName>,
     /// The groups whose leaves were answered on this socket since its last message. Holds the latest `LOST_GROUPS_MAX`.
     recently_left: VecDeque<GroupName>,
+    /// The groups that this socket's `renewed` has lacked, until a `removed` frame or a request explains that.
+    absent: BTreeSet<GroupName>,
 }
 
 impl Groups {
@@ -149,7 +152,7 @@ impl Groups {
     }
 
     /// Returns true if the session is out of the group, and probably has no permission to leave it. A group that the
-    /// application has joined does not count after a removal, because the server may be adding it again.
+    /// application has joined does not count after a removal, because an `added` frame may be on its way.
     pub fn is_out(&self, name: &GroupName) -> bool {
         let group = self.groups.get(name);
         group.is_some_and(|group| group.is_out && !group.is_joined)
@@ -208,7 +211,8 @@ impl Groups {
             if group.is_member() || session.is_joining_or_leaving(name) {
                 return true;
             }
-            if group.state == State::Behind {
+            let is_lost_now = group.state == State::Behind;
+            if is_lost_now {
                 let (reason, message) = if formerly_named.contains(name) {
                     (GapReason::Permission, NOT_NAMED)
                 } else {
@@ -217,8 +221,14 @@ impl Groups {
                 session.report_gap(Some(name), reason, Some(out_error(message)));
                 *group = Group::lost(reason);
             }
-            lost_count += usize::from(group.gap.is_some());
-            group.gap.is_some() && lost_count <= LOST_GROUPS_MAX
+            let Some(reason) = group.gap else {
+                return false;
+            };
+            lost_count += 1;
+            if lost_count > LOST_GROUPS_MAX && !is_lost_now {
+                session.report_gap(Some(name), reason, None);
+            }
+            lost_count <= LOST_GROUPS_MAX
         });
     }
 
@@ -228,6 +238,19 @@ impl Groups {
         for name in names {
             session.is_dirty |= self.entry(name).on_seen();
         }
+        let expected = self.groups.iter().filter(|(_, group)| group.is_in());
+        self.absent = expected.map(|(name, _)| name.clone()).collect();
+        for name in names {
+            self.absent.remove(name);
+        }
+    }
+
+    /// Handles a socket that has fallen quiet. No `removed` frame will explain the absent groups now, as after a rollback.
+    pub fn on_quiet(&mut self, session: &mut Session) {
+        let mut names = Vec::from_iter(std::mem::take(&mut self.absent));
+        names.retain(|name| self.groups.get(name).is_some_and(Group::is_in));
+        names.retain(|name| !session.is_joining_or_leaving(name));
+        self.put_out(session, &names, GapReason::Doubt, NOT_IN_GROUP);
     }
 
     /// Handles an `added` frame. No rejoin follows from it, but the loss of the session is now a gap with an error.
@@ -236,6 +259,7 @@ impl Groups {
             return;
         }
         for name in names {
+            self.absent.remove(name);
             let group = self.entry(name);
             group.on_seen();
             if matches!(group.state, State::Reading { .. }) {
@@ -246,19 +270,31 @@ impl Groups {
 
     /// Handles a `removed` frame. A group that the application has joined stays a member for the next session.
     pub fn on_removed(&mut self, session: &mut Session, names: &[GroupName], revision: u64) {
-        if !self.note_notice(session, revision) {
-            return;
+        if self.note_notice(session, revision) {
+            self.put_out(session, names, GapReason::Removal, REMOVED);
         }
+    }
+
+    /// Reports that the session is out of these groups.
+    fn put_out(
+        &mut self,
+        session: &mut Session,
+        names: &[GroupName],
+        reason: GapReason,
+        message: &str,
+    ) {
         let largest = session.protocol.largest_sequence_id();
         let lost = self.groups.values().filter(|group| group.is_out);
         let mut lost_count = lost.count();
         for name in names {
-            session.report_gap(Some(name), GapReason::Removal, Some(out_error(REMOVED)));
+            session.report_gap(Some(name), reason, Some(out_error(message)));
+            session.is_dirty = true;
+            self.absent.remove(name);
             let group = self.entry(name);
             lost_count += usize::from(!group.is_out);
             group.is_added = false;
             group.is_out = true;
-            group.gap = Some(GapReason::Removal);
+            group.gap = Some(reason);
             // A rejoin would undo the removal.
             if group.state == State::Behind {
                 group.state = State::Reading { after: largest };
@@ -362,6 +398,7 @@ impl Groups {
             .iter()
             .map(|(key, value)| (key.into(), value.into()))
             .collect();
+        self.absent.remove(name);
         self.catch_up(session);
     }
 
@@ -404,6 +441,7 @@ impl Groups {
     pub fn on_socket_lost(&mut self, session: &mut Session) {
         session.withdraw_rejoins();
         self.recently_left.clear();
+        self.absent.clear();
         for group in self.groups.values_mut() {
             if group.is_rejoining() {
                 group.state = State::Behind;
