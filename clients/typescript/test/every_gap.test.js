@@ -586,3 +586,67 @@ test("with a fileStore, the next loop gets the message at which a loop has ended
   ];
   assert.deepEqual([got, scene.log], [expected, []]);
 });
+
+test("a handle's rewind does not cancel the gap that a restart owes messages()", async (t) => {
+  const scene = await sceneOf(t, "kept");
+  const store = memoryStore();
+  void scene.read(await WAYS.token(scene, { store }));
+  await scene.client.close();
+  await scene.send(1);
+  const client = await scene.start({ store });
+  await client.group(scene.group, { rewind: 1 }).ready;
+  void scene.read(client.messages());
+  await scene.send(2);
+  await scene.logged(2);
+  assert.deepEqual(scene.log.toSorted(), [2, "direct", "gap"]);
+});
+
+test("after a restart, an early handle of a token's group gets no message of the previous run", async (t) => {
+  const scene = await sceneOf(t, "kept");
+  scene.claims.groups = [scene.group];
+  const store = memoryStore();
+  for (const number of [1, 2]) {
+    const getUrl = () => hub.clientUrl(scene.claims);
+    const client = new OncewireClient({ getUrl, store });
+    client.on("gap", () => scene.log.push("gap"));
+    const handle = client.group(scene.group);
+    void scene.read(handle);
+    await within("the start", client.start());
+    await handle.ready;
+    await scene.send(number);
+    await scene.logged(number);
+    await client.suspend();
+  }
+  assert.deepEqual(scene.log, [1, "gap", 2]);
+});
+
+test("two handles get their own rewinds, also if the later join is answered first", async (t) => {
+  const scene = await sceneOf(t, "kept");
+  const { relay, group } = scene;
+  for (const json of [1, 2, 3]) await scene.send(json);
+  const client = await scene.start();
+  const lost = [];
+  relay.down = (frame) => void lost.push(frame);
+  const first = client.group(group, { rewind: 1 });
+  await until("the lost ack", () => lost.some(({ type }) => type === "ack"));
+  let duplicate;
+  relay.down = (frame, pass) => {
+    if (frame.error?.name === "Duplicate") return void (duplicate = frame);
+    if (frame.type !== "ack") return frame;
+    pass(frame);
+    return duplicate;
+  };
+  relay.cut();
+  const second = client.group(group, { rewind: 2 });
+  await within("the joins", Promise.all([first.ready, second.ready]));
+  await scene.send(4);
+  for (const [handle, expected] of [
+    [first, [3, 4]],
+    [second, [2, 3, 4]],
+  ]) {
+    scene.log = [];
+    void scene.read(handle);
+    await scene.logged(4);
+    assert.deepEqual(scene.log, expected);
+  }
+});

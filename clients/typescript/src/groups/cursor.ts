@@ -70,8 +70,8 @@ export class Cursor {
     while (rewinds[1] && rewinds[1].after < frame.sequenceId) rewinds.shift();
     const [rewind] = rewinds;
     if (!rewind || frame.sequenceId <= rewind.after) return undefined;
-    if (!position || position.revision > rewind.revision) {
-      // A live message shows that the rest has expired.
+    if (!rewind.left || !position || position.revision > rewind.revision) {
+      // The rewind is over, or a live message shows that its rest has expired.
       rewinds.shift();
       return undefined;
     }
@@ -115,14 +115,16 @@ export class Cursor {
     this.place = join && ack.rewound ? { ...join, rewind } : join;
     if (!ack.rewound) return;
     this.askedAfter = ack.rewoundAfter ?? 0;
-    this.#rewinds = [];
+    this.#rewinds = this.#rewinds.filter(({ after }) => after > this.askedAfter);
   }
 
   /** Notes that a join's rewind is only for `reader`. */
   addRewind(ack: Response, reader?: Reader): void {
     const { rewound: left, rewoundAfter: after = 0 } = ack;
     const revision = positionOf(ack)?.revision;
-    if (left && revision) this.#rewinds.push({ after, revision, reader, left });
+    if (!left || !revision) return;
+    this.#rewinds.push({ after, revision, reader, left });
+    this.#rewinds.sort((one, other) => one.after - other.after);
   }
 
   /** Forgets the readers' own rewinds, and returns the readers that lack a part. */

@@ -24,7 +24,7 @@ const WAITING_MAX = 10_000;
 export const DIRECT = "";
 
 /**
- * Why messages may be missing. All of Oncewire's clients have the same reasons.
+ * Why messages may be missing.
  *
  * - `session`: the session was lost, and history has not brought all that was sent
  *   meanwhile.

@@ -281,11 +281,14 @@ export class Membership {
     if (this.#grounds.size > 0) this.#storePlace();
   }
 
-  /** A handle need not wait for its ack if the token has put the session in. */
+  /**
+   * A handle need not wait for its ack if the token has put the session in. One with a
+   * gap does, because a restart can bring messages again that it has had.
+   */
   #takes(reader: Reader, arrival: Arrival): boolean {
     if (reader.state === "reading") return reader.wants(arrival);
     if (reader.kind !== "handle") return reader.kind === "presence";
-    const isEarly = reader.isLive && this.#grounds.has("token");
+    const isEarly = reader.isLive && !reader.gap && this.#grounds.has("token");
     return isEarly && !this.#isLeaving && reader.wants(arrival);
   }
 
@@ -340,7 +343,10 @@ export class Membership {
     }
 
     const isNew = reader.state === "waiting";
-    const isAlone = this.#reading.every((other) => other === reader);
+    // After a resume, a join's ack can precede that of an earlier join.
+    const [oldest] = this.#joins.keys();
+    const isAlone =
+      join === oldest && this.#reading.every((other) => other === reader);
     if (isAlone && (ack.rewound || (isNew && !cursor.isBehind))) {
       cursor.startAt(ack, optionsOf(join).rewind);
     } else {
@@ -359,7 +365,9 @@ export class Membership {
       reader.countGap();
       reader.noteGap("rewind");
     }
-    if (optionsOf(join).rewind) this.#context.gaps.cancelRestart(this.name);
+    if (reader === this.#messages && optionsOf(join).rewind) {
+      this.#context.gaps.cancelRestart(this.name);
+    }
     if (ack.position && !cursor.place) this.#submitRejoin();
   }
 
