@@ -22,7 +22,7 @@ class Script:
 
     def connect(self, revision, named=()):
         self.groups.on_socket_end(is_for_bad_frame=False)
-        self.groups.on_session_lost(None)
+        self.groups.on_session_lost({"knownFrom": 1, "executed": []})
         self.groups.on_connected({"position": f"{EPOCH}.{revision}", "groups": named})
         self.sequence_id = 0
 

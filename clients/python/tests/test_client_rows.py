@@ -108,7 +108,7 @@ def use_inbox(store, seed):
             case "add":
                 inbox.add(name, str(number), bytes(dice.choice([1, 1, 40, 200])))
             case "gap":
-                inbox.add_removal(name)
+                inbox.add_removal(name, "removal")
             case "clear":
                 inbox.clear(name)
                 # The client clears an inbox only in a step, which saves it.

@@ -39,7 +39,8 @@ export async function restore(
   groups.restore(stored, restored);
   subscriptions.restore(stored);
   if (watermark) takeWatermark(parts, owner, watermark);
-  const isLate = settings.acknowledgesLate || settings.acknowledge === "processed";
+  const isLate =
+    settings.acknowledgesLate || settings.acknowledge === "processed";
   if (session.current) groups.onRestored(stored, isLate && !inbox.hasDropped);
   else groups.onSessionLost(true);
   journal.set(ORPHANS_KEY, undefined);

@@ -432,7 +432,12 @@ describe("a consumer's rewind", CONCURRENT, () => {
     const place = JSON.parse((await entriesOf(consumer.store)).get(key));
     const begun = { ...place, rewind: "100", seen: place.revision };
     const messages = { state: "reading", skipThrough: 0 };
-    const membership = { joinedFor: "nobody", isNamed: true, messages, rewinds: [] };
+    const membership = {
+      joinedFor: "nobody",
+      isNamed: true,
+      messages,
+      rewinds: [],
+    };
     await consumer.store.write(
       new Map([
         ["version", "5"],

@@ -418,7 +418,9 @@ for (const way of ["join", "token", "server"]) {
     await scene.logged(3);
     const groupLog = scene.log.filter((entry) => entry !== "direct");
     // If the server's addition comes before `messages()`, the error is void.
-    const withoutLoss = groupLog.filter((entry) => way !== "server" || entry !== "out");
+    const withoutLoss = groupLog.filter(
+      (entry) => way !== "server" || entry !== "out",
+    );
     assert.deepEqual(withoutLoss, [1, "gap", 3]);
     assert.equal(scene.log.length, groupLog.length + 1);
   });

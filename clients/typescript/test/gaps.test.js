@@ -169,7 +169,9 @@ describe("a lost renewed", { concurrency: true }, () => {
         () => (claims.groups = [group]),
       );
       assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
-      assert.deepEqual(scene.client.events.gap, [{ group, reason: "permission" }]);
+      assert.deepEqual(scene.client.events.gap, [
+        { group, reason: "permission" },
+      ]);
       await assertListHasGap(snapshot);
 
       await scene.renewAfter(() => scene.relay.cut());

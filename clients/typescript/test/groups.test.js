@@ -286,7 +286,9 @@ test("group handles", async (t) => {
         publishAll(producer, "mixed", [2]),
       );
       await until("the rejoins", () => client.rejoined.length === 2);
-      assert.deepEqual(client.events.gap, [{ group: "mixed", reason: "session" }]);
+      assert.deepEqual(client.events.gap, [
+        { group: "mixed", reason: "session" },
+      ]);
     },
   );
 
@@ -308,7 +310,9 @@ test("group handles", async (t) => {
         await loseSession(route, client, () => publishAll(producer, busy, [1]));
         await assertValues(messages, [1]);
         await until("the rejoins", () => client.rejoined.length === 3);
-        assert.deepEqual(client.events.gap, [{ group: plain, reason: "session" }]);
+        assert.deepEqual(client.events.gap, [
+          { group: plain, reason: "session" },
+        ]);
       },
     );
   }

@@ -104,7 +104,9 @@ for (const protocol of PROTOCOLS) {
       await until("the rejoin", () => client.rejoined.length > 0);
       await client.publish("g", TEXT);
       assert.deepEqual(client.events.sessionLost[0].groups, ["room.a"]);
-      assert.deepEqual(client.events.gap, [{ group: "room.a", reason: "session" }]);
+      assert.deepEqual(client.events.gap, [
+        { group: "room.a", reason: "session" },
+      ]);
       // It is the application's. A handle that was never in its group sends none.
       const left = client.frames("leaveGroup").map(({ group }) => group);
       assert.deepEqual(left, [" "]);

@@ -612,9 +612,22 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
       // The client has dropped a part of the rewind, and so asks for it again.
       await until("another rejoin", () => peer.ackIds().length === 4);
       const fields = { position: "e.11", rewound: 4, rewoundAfter: 6 };
-      peer.say({ type: "ack", ackId: peer.ackIds()[3], success: true, complete: true, ...fields });
+      peer.say({
+        type: "ack",
+        ackId: peer.ackIds()[3],
+        success: true,
+        complete: true,
+        ...fields,
+      });
       for (const [index, revision] of [7, 8, 9, 10].entries()) {
-        peer.say({ type: "message", sequenceId: index + 7, group: "g", dataType: "text", data: "", revision });
+        peer.say({
+          type: "message",
+          sequenceId: index + 7,
+          group: "g",
+          dataType: "text",
+          data: "",
+          revision,
+        });
       }
     }
     await until("the last message", () => messages.at(-1)?.revision === 10);
@@ -726,7 +739,9 @@ test("an unread handle holds 30,000 messages, and never holds up the session", a
   assert.equal(handle.gaps, 0);
   await deliver([30_001]);
   assert.equal(handle.gaps, 1);
-  assert.deepEqual(client.events.gap, [{ group: handle.name, reason: "overflow" }]);
+  assert.deepEqual(client.events.gap, [
+    { group: handle.name, reason: "overflow" },
+  ]);
   await assert.rejects(next(handle[Symbol.asyncIterator]()), {
     name: "MessagesDroppedError",
   });

@@ -334,7 +334,9 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
       const { client, messages } = await READERS[how](scene, options);
       await scene.send(3);
       await assertValues(messages, [3]);
-      assert.deepEqual(client.events.gap, [{ group: scene.group, reason: "restart" }]);
+      assert.deepEqual(client.events.gap, [
+        { group: scene.group, reason: "restart" },
+      ]);
     });
   }
 

@@ -195,7 +195,9 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         messages.map(({ data }) => data.json),
         numbers(30).slice(10),
       );
-      assert.deepEqual(client.events.gap, [{ group: "kept.long", reason: "session" }]);
+      assert.deepEqual(client.events.gap, [
+        { group: "kept.long", reason: "session" },
+      ]);
     },
   );
 

@@ -87,7 +87,8 @@ async fn a_lost_session_is_a_gap_in_direct_messages_and_in_the_groups_that_the_s
     hub.publish("busy", ["2"]).await;
     next(&client).await;
     // The gaps came while the application was handling 1, so they come again behind it.
-    assert_eq!(events.gaps(), ["busy", "out of busy", "busy"]);
+    let repeats = ["out of busy", "out of quiet", "direct", "busy"];
+    assert_eq!(events.gaps(), [&["busy"][..], &repeats].concat());
 }
 
 async fn a_removal_is_a_gap_and_so_is_the_return(hub: &mut Hub) {
@@ -208,6 +209,8 @@ fn a_restart_has_a_gap_in_a_group_that_was_left_with_messages_of_a_lost_session(
         assert_eq!(texts_until_end(&client).await, ["4", "5"]);
         let mut gaps = events.gaps();
         gaps.sort();
+        // A gap is repeated if it comes while a message is unread.
+        gaps.dedup();
         assert_eq!(gaps, ["direct", "kept.a"]);
     });
 }
@@ -372,7 +375,8 @@ fn a_return_follows_the_repeat_of_its_removal_for_a_slow_reader() {
 fn after_a_close_the_gaps_that_the_client_cannot_remember_come_at_once() {
     run(Setup::Json, async |hub| {
         let client = with_timeout(with_store(hub).connect()).await.unwrap();
-        let joins = (0..1002).map(|number| client.join(format!("g{number:04}")));
+        let names = Vec::from_iter((0..1002).map(|number| format!("g{number:04}")));
+        let joins = names.iter().map(|name| client.join(name));
         with_timeout(futures_util::future::try_join_all(joins))
             .await
             .unwrap();

@@ -145,7 +145,10 @@ async fn the_groups_of_a_token_continue_without_a_role(hub: &mut Hub) {
     assert_eq!(events.gap().await, ("plain".into(), None));
     hub.publish("plain", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, ["missed"]);
-    events.assert_no_gap();
+    // That gap is repeated if it has found "missed" unread.
+    let mut repeats = events.gaps();
+    repeats.retain(|gap| gap != "direct");
+    assert!(repeats.is_empty() || repeats == ["plain"], "{repeats:?}");
 }
 
 async fn a_rejoin_whose_ack_is_lost_repeats_nothing(hub: &mut Hub) {
@@ -218,6 +221,8 @@ fn a_group_that_the_next_token_does_not_name_has_a_gap_then_and_when_it_is_back(
         assert_eq!(events.gap().await, ("kept.a".into(), None));
         hub.publish("kept.a", ["back", "end"]).await;
         assert_eq!(texts_until_end(&client).await, ["back"]);
+        // It came while the application was handling "end", so it is repeated.
+        assert_eq!(events.gap().await, ("kept.a".into(), None));
         events.assert_no_gap();
     });
 }

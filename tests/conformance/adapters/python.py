@@ -87,7 +87,9 @@ class Adapter:
     async def serve(self):
         self.spawn(self.watch_session())
         self.spawn(self.answer_requests())
-        direct = self.client.messages(on_gap=lambda: report("gap", reason=direct.gap_reason))
+        direct = self.client.messages(
+            on_gap=lambda: report("gap", reason=direct.gap_reason)
+        )
         self.spawn(self.pass_messages(direct, None))
         for group in self.settings["groups"] + self.settings.get("serverGroups", []):
             self.spawn(self.read(group))

@@ -138,7 +138,8 @@ class Mix {
     if (level >= RENEWAL_LEVEL) steps.push(() => this.#revoke());
     if (this.#database) steps.push(() => this.#killAndRestart());
     else if (this.#hasHandles) steps.push(() => this.#openHandle());
-    for (const step of [...steps, ...steps.toReversed()]) await this.#take(step);
+    for (const step of [...steps, ...steps.toReversed()])
+      await this.#take(step);
     await this.settle();
     const count = this.countGaps().gaps - before;
     assert.ok(count === 0, `an ordinary day has had ${count} gaps`);
@@ -293,7 +294,8 @@ class Mix {
   #closeHandles() {
     const { client } = this.#stage;
     if (client.adapter.isStopping) return;
-    for (const reader of this.#handles.splice(0)) client.tell("close", { reader });
+    for (const reader of this.#handles.splice(0))
+      client.tell("close", { reader });
   }
 
   #stall() {

@@ -206,7 +206,10 @@ const ADDITIONS = [
       stage.token.roles = [ROLES.send];
       await stage.start({ serverGroups: [plain] });
       await stage.addToGroup(plain);
-      await stage.until("the frame added", () => tap.frames("added").length > 0);
+      await stage.until(
+        "the frame added",
+        () => tap.frames("added").length > 0,
+      );
       // The client has had that frame once it has a later message.
       await deliverDirectly(stage, "later");
       await stage.loseSession();
@@ -333,4 +336,9 @@ const REMOVALS = [
   },
 ];
 
-export const EVERY_GAP = [...LOST_SESSIONS, ...SLOW_READERS, ...ADDITIONS, ...REMOVALS];
+export const EVERY_GAP = [
+  ...LOST_SESSIONS,
+  ...SLOW_READERS,
+  ...ADDITIONS,
+  ...REMOVALS,
+];

@@ -115,7 +115,9 @@ export class Cursor {
     this.place = join && ack.rewound ? { ...join, rewind } : join;
     if (!ack.rewound) return;
     this.askedAfter = ack.rewoundAfter ?? 0;
-    this.#rewinds = this.#rewinds.filter(({ after }) => after > this.askedAfter);
+    this.#rewinds = this.#rewinds.filter(
+      ({ after }) => after > this.askedAfter,
+    );
   }
 
   /** Notes that a join's rewind is only for `reader`. */

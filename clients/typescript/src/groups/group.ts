@@ -151,7 +151,7 @@ export function openGroup(
     convertGap: () => T[],
   ): AsyncGenerator<T, void> {
     try {
-      for (let item; (item = await feed.take()); ) {
+      for (let item; (item = await feed.take());) {
         if (typeof item === "function") {
           item();
         } else if (item === GAP) {

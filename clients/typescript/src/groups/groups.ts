@@ -326,7 +326,8 @@ export class Groups {
    * before a close for a refused token (R16), and under `Backpressure`.
    */
   onMessagesOvertaken(): void {
-    for (const name of this.#justLeft) this.#membership(name).onLeaveOvertaken();
+    for (const name of this.#justLeft)
+      this.#membership(name).onLeaveOvertaken();
     this.#justLeft.clear();
   }
 

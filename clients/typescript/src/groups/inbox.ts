@@ -446,7 +446,9 @@ export class Inbox {
     let last = lastOf(this.#unread);
     if (last.length === 0) {
       const loops = [...this.#loops];
-      last = loops.flatMap(({ unfinished }) => lastOf([...unfinished.values()]));
+      last = loops.flatMap(({ unfinished }) =>
+        lastOf([...unfinished.values()]),
+      );
     }
     for (const message of last) this.#entryOf(message).afterwards = action;
     return last.length > 0;

@@ -844,7 +844,8 @@ export class Membership {
     if (this.#has("presence")) return;
     if (messages.state === "waiting" && ground !== "join") {
       // The cursor may yet fetch what the handles have missed.
-      messages.from = this.#cursor.isBehind && this.hasHandles ? firstPlace : undefined;
+      messages.from =
+        this.#cursor.isBehind && this.hasHandles ? firstPlace : undefined;
     }
     this.#grounds.add(ground);
     this.#begin(messages);
