@@ -90,6 +90,7 @@
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod admin;
+mod any_case;
 pub mod auth;
 pub mod config;
 pub mod crypto;

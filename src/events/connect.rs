@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::exchange::HttpResponse;
 use super::response::{self, InvalidResponse};
+use crate::any_case::AnyCase;
 use crate::auth::is_valid_user;
 use crate::engine::{ConnectRequest, ConnectResponse};
 
@@ -53,10 +54,10 @@ impl Certificate {
     }
 }
 
-/// The response body. Unknown fields are ignored, and `null` is treated as absent.
+/// The response body, for `AnyCase`. Unknown fields are ignored, and `null` is treated as absent.
 #[derive(Default, Deserialize)]
 struct ConnectResponseBody {
-    #[serde(rename = "userId")]
+    #[serde(rename = "userid")]
     user_id: Option<String>,
     roles: Option<Vec<String>>,
     groups: Option<Vec<String>>,
@@ -141,14 +142,12 @@ pub(super) fn parse_response(
 /// Parses a JSON object. An empty body or `null` overrides nothing.
 fn parse_body(body: &[u8]) -> Result<ConnectResponseBody, InvalidResponse> {
     let body = body.trim_ascii();
-    match body.first() {
-        None => Ok(ConnectResponseBody::default()),
-        // Serde would accept an array as the struct's fields in order.
-        Some(b'[') => Err(InvalidResponse::ConnectBody),
-        Some(_) => match serde_json::from_slice::<Option<ConnectResponseBody>>(body) {
-            Ok(overrides) => Ok(overrides.unwrap_or_default()),
-            Err(_) => Err(InvalidResponse::ConnectBody),
-        },
+    if body.is_empty() {
+        return Ok(ConnectResponseBody::default());
+    }
+    match serde_json::from_slice::<Option<AnyCase<ConnectResponseBody>>>(body) {
+        Ok(overrides) => Ok(overrides.map(|parsed| parsed.0).unwrap_or_default()),
+        Err(_) => Err(InvalidResponse::ConnectBody),
     }
 }
 
@@ -221,6 +220,15 @@ mod tests {
             subprotocol: None,
             state: None,
         }
+    }
+
+    #[test]
+    fn the_properties_may_have_any_case_but_only_one_spelling() {
+        let response = parse(r#"{"UserId":"u2","ROLES":[],"Groups":["g"]}"#).unwrap();
+        assert_eq!(response.user_id, Some(UserId::new("u2")));
+        assert!(response.roles.is_empty());
+        assert_eq!(response.groups, [GroupName::new("g").unwrap()]);
+        assert!(parse(r#"{"roles":["a"],"Roles":[]}"#).is_err());
     }
 
     #[test]

@@ -36,7 +36,9 @@ pub(super) enum InvalidResponse {
     #[error("ce-connectionState is larger than {STATE_BYTES_MAX} bytes")]
     StateTooLarge,
     /// The body of a `connect` response can't be parsed.
-    #[error("the response to connect is not a JSON object with the expected fields")]
+    #[error(
+        "the response to connect is not a JSON object with the expected fields, each only once"
+    )]
     ConnectBody,
     /// The user id is invalid.
     #[error("the user id in the response to connect exceeds 64 KiB or is invalid: {USER_RULE}")]

@@ -28,6 +28,7 @@ use serde_json::value::RawValue;
 
 use super::error::RestError;
 use super::{query, route};
+use crate::any_case::AnyCase;
 use crate::text;
 
 /// The prefix of metadata headers. The rest of the header name is the key.
@@ -207,16 +208,8 @@ impl ChargedBody {
     }
 }
 
-/// Deserializes a JSON object. serde alone would also accept an array of the field values.
-pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<T> {
-    if !json.trim_ascii_start().starts_with(b"{") {
-        return None;
-    }
-    serde_json::from_slice(json).ok()
-}
-
-/// Like [`parse_object`], but returns an error message, which names the property that is unknown, missing or
-/// invalid. The caller must have checked that `json` is syntactically valid.
+/// Deserializes a JSON object. The error message names the property that is unknown, missing or invalid. The caller must
+/// have checked that `json` is syntactically valid.
 pub(super) fn parse_fields<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
     if !json.trim_ascii_start().starts_with(b"{") {
         return Err("expected a JSON object".to_owned());
@@ -403,9 +396,9 @@ impl BulkChange {
     }
 
     fn parse(json: &[u8]) -> Result<Self, RestError> {
-        let BulkBody { groups, filter } = parse_object(json).ok_or_else(|| {
+        let AnyCase(BulkBody { groups, filter }) = serde_json::from_slice(json).map_err(|_| {
             let message =
-                "The body must be an object with a string array `groups` and an optional string `filter`.";
+                "The body must be an object with a string array `groups` and an optional string `filter`, each only once.";
             RestError::bad_request("Request", message)
         })?;
         if groups.count == 0 {
@@ -712,6 +705,13 @@ mod tests {
                 .as_u16(),
             415
         );
+    }
+
+    #[test]
+    fn the_properties_of_a_bulk_change_may_have_any_case_but_only_one_spelling() {
+        let change = BulkChange::parse(br#"{"Groups":["g"],"Filter":"userId eq 'a'"}"#).unwrap();
+        assert!(change.groups.len() == 1 && change.filter.is_some());
+        assert!(BulkChange::parse(br#"{"groups":["g"],"filter":null,"Filter":"true"}"#).is_err());
     }
 
     #[test]

@@ -26,6 +26,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
+    ("any_case", &[]),
     ("auth", &["telemetry"]),
     ("config", &["text"]),
     ("crypto", &[]),
@@ -49,6 +50,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     (
         "events",
         &[
+            "any_case",
             "auth",
             "config",
             "engine",
@@ -86,6 +88,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     (
         "rest",
         &[
+            "any_case",
             "auth",
             "config",
             "engine",
