@@ -373,7 +373,7 @@ impl Gateway {
         let edge = Edge {
             config: self.config,
             identity: self.identity,
-            reconnection_tokens,
+            reconnection_tokens: Arc::new(reconnection_tokens),
             engine: self.engine.clone(),
             faults: self.faults,
         };

@@ -13,11 +13,11 @@ use oncewire_protocol::wire::limits::{
 };
 use oncewire_protocol::wire::{
     AckError, AckId, ConnectionId, Delivery, Downstream, Encoding, ErrorName, EventName, FrameKind,
-    GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
-    PayloadKind, PositionFields, ReconnectionToken, RewindOutcome, Sender, ServerMessage, Settle,
-    StreamAction, StreamError, StreamId, StreamOptions, StreamPart, Tombstone, TransactionMessage,
-    Upstream, UserId, decode_downstream, decode_upstream, encode_downstream, encode_message,
-    encode_upstream,
+    GroupName, GroupStateAction, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder,
+    Outcome, Payload, PayloadKind, PositionFields, ReconnectionToken, RewindOutcome, Sender,
+    ServerMessage, Settle, StreamAction, StreamError, StreamId, StreamOptions, StreamPart,
+    Tombstone, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
+    encode_downstream, encode_message, encode_upstream,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -249,6 +249,17 @@ fn apply_damage(frame: &[u8], damages: &[Damage]) -> Bytes {
     bytes.into()
 }
 
+fn group_state_action() -> impl Strategy<Value = GroupStateAction> {
+    let entries = proptest::collection::btree_map(".{0,8}", ".{0,8}", 0..3);
+    prop_oneof![
+        entries.prop_map(GroupStateAction::set),
+        Just(GroupStateAction::Set(None)),
+        Just(GroupStateAction::SetInvalid),
+        Just(GroupStateAction::Subscribe),
+        Just(GroupStateAction::Unsubscribe),
+    ]
+}
+
 fn group() -> impl Strategy<Value = GroupName> {
     prop_oneof![any::<String>(), Just("g".repeat(GROUP_NAME_UTF16_MAX))]
         .prop_filter_map("a blank group", |name| GroupName::new(&name).ok())
@@ -418,7 +429,13 @@ fn upstream() -> impl Strategy<Value = Upstream> {
         operation_id().prop_map(|invocation_id| Upstream::CancelInvocation { invocation_id }),
         stream_request(),
         worker_request(),
-        (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::GroupState { group, ack_id }),
+        (group(), group_state_action(), ack_id()).prop_map(|(group, action, ack_id)| {
+            Upstream::GroupState {
+                group,
+                action,
+                ack_id,
+            }
+        }),
     ]
 }
 

@@ -35,7 +35,7 @@ pub(super) struct NegotiateRequest {
     user: String,
     /// Selects the hub:
     ///
-    /// * `Some(true)`: the hub whose retry guard is on.
+    /// * `Some(true)`: the hub whose retry guard has its default.
     /// * `Some(false)`: the hub whose retry guard is off.
     /// * `None`: the chat hub.
     retry_guard: Option<bool>,

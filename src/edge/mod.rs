@@ -257,7 +257,7 @@ mod tests {
             identity: AccessKeys::new("a key of at least thirty-two bytes", None)
                 .unwrap()
                 .into(),
-            reconnection_tokens: ReconnectionTokens::new([1; 32]),
+            reconnection_tokens: Arc::new(ReconnectionTokens::new([1; 32])),
             engine: Engine::new(config, Arc::new(MemoryStore::default()), BootId(1)),
             faults: None,
         };

@@ -142,6 +142,7 @@ impl<'a> Query<'a> {
     pub(super) fn resume_options(&self) -> Result<ResumeOptions, UpgradeError> {
         Ok(ResumeOptions {
             acknowledges_slowly: false,
+            retries_late: false,
             acknowledged: number(self.sequence.as_deref(), "oncewire_sequence")?,
             received: number(self.received.as_deref(), "oncewire_received")?,
             token_id: self.oncewire_token.as_deref().map(token_id),

@@ -28,7 +28,7 @@ pub struct Edge {
     /// The verifier of client access tokens.
     pub identity: Authenticator,
     /// The issuer and verifier of reconnection tokens.
-    pub reconnection_tokens: ReconnectionTokens,
+    pub reconnection_tokens: Arc<ReconnectionTokens>,
     /// The engine that runs the hubs and their sessions.
     pub engine: Engine,
     /// The fault injector, if fault injection is enabled.

@@ -426,7 +426,7 @@ mod tests {
         assert!(!anonymous.contains_key("ce-userId") && !anonymous.contains_key("ce-subprotocol"));
         assert_eq!(text(&anonymous, "ce-connectionState"), "");
         subject.identity.user_id = Some(UserId::new(""));
-        subject.identity.custom_subprotocol = Some("mine".to_owned());
+        subject.identity.custom_subprotocol = Some("mine".into());
         subject.state = Some(HandlerState(Bytes::from_static(b"e30= \xFF")));
         let custom = headers(&subject, &[]).unwrap();
         assert!(!custom.contains_key("ce-userId"));
@@ -451,7 +451,7 @@ mod tests {
             );
         }
         subject.identity.user_id = None;
-        subject.identity.custom_subprotocol = Some("é".to_owned());
+        subject.identity.custom_subprotocol = Some("é".into());
         assert_eq!(
             headers(&subject, &[]).err(),
             Some(BadHeader("ce-subprotocol"))

@@ -107,6 +107,8 @@ metrics! {
     publishes_fenced: Counter = Counter::default() => "publishes_fenced",
     /// Presence messages that this gateway sent to companion groups as a hub's leader.
     presence_messages: Counter = Counter::default() => "presence_messages",
+    /// Snapshots and updates of group states that this gateway sent as a hub's leader.
+    group_state_messages: Counter = Counter::default() => "group_state_messages",
     /// Groups whose presence messages this gateway suspended because they had too many members.
     presence_suspensions: Counter = Counter::default() => "presence_suspensions",
     /// Joined and left events that have not reached an event handler yet.

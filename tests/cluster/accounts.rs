@@ -121,6 +121,8 @@ pub fn published(bytes: usize) -> Arc<Record> {
         metadata: Metadata::default(),
         client: None,
         is_latest: false,
+        has_receipt: false,
+        clears_suspects: false,
     })))
 }
 

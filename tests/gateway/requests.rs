@@ -150,21 +150,6 @@ async fn an_unsupported_request_is_answered_and_does_not_end_the_session() {
             assert_eq!(answer["error"]["name"], "BadRequest", "{answer}");
             assert!(answer["error"]["message"].is_string(), "{answer}");
         }
-
-        for (ack_id, kind) in (10..).zip([
-            "setGroupState",
-            "subscribeGroupState",
-            "unsubscribeGroupState",
-        ]) {
-            let ack = socket
-                .request_ack(json!({"type": kind, "group": "g", "state": {}, "ackId": ack_id}))
-                .await;
-            assert_eq!(ack["success"], false, "{ack}");
-            assert!(
-                ack["error"]["name"].is_string() && ack["error"]["message"].is_string(),
-                "{ack}"
-            );
-        }
         socket.request_ok(join("g", 20)).await;
     }
 }

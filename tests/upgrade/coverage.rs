@@ -30,6 +30,9 @@ const ABSENT_KINDS: &[&str] = &[
     "Upgraded",
     // Only a gateway whose memory for history is full writes it.
     "HistoryCut",
+    // No release has these yet.
+    "GroupState",
+    "GroupStatesSent",
 ];
 /// The kinds that only a cluster writes or keeps. On disk, the erasure that follows `Emptied` trims it from the log.
 const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Resigned", "Emptied"];
@@ -63,6 +66,7 @@ kinds!(RECORD_KINDS, record_kind, Body, {
     "Revoked" => Body::Session(SessionRecord::Revoked { .. }),
     "Ended" => Body::Session(SessionRecord::Ended { .. }),
     "Away" => Body::Session(SessionRecord::Away { .. }),
+    "GroupState" => Body::Session(SessionRecord::GroupState { .. }),
     "Published" => Body::Message(MessageRecord::Published(_)),
     "Sent" => Body::Message(MessageRecord::Sent(_)),
     "Transaction" => Body::Message(MessageRecord::Transaction(_)),
@@ -101,6 +105,7 @@ kinds!(RECORD_KINDS, record_kind, Body, {
     "Replayed" => Body::Subscription(SubscriptionRecord::Replayed(_)),
     "Purged" => Body::Subscription(SubscriptionRecord::Purged(_)),
     "NotificationsSent" => Body::NotificationsSent(_),
+    "GroupStatesSent" => Body::GroupStatesSent(_),
     "Configured" => Body::Configured(_),
     "Producer" => Body::Producer(_),
 });

@@ -345,6 +345,8 @@ impl Log {
             metadata: Metadata::default(),
             client: None,
             is_latest: false,
+            has_receipt: false,
+            clears_suspects: false,
         };
         let body = Body::Message(MessageRecord::Published(published));
         self.append(self.sessions[publisher].gateway, body);

@@ -259,6 +259,8 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
             metadata: Metadata::default(),
             client: None,
             is_latest: false,
+            has_receipt: false,
+            clears_suspects: false,
         })),
         producer: None,
         token: None,

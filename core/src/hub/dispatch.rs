@@ -164,6 +164,7 @@ impl Dispatcher<'_> {
             match timer {
                 Timer::Expire(key) => expiry.on_timer(ctx, key),
                 Timer::TokenExpiry(key) => suspension::on_timer(ctx, key),
+                Timer::HeldAcks(key) => requests::respond_to_resolved(ctx, key),
                 Timer::Retry(append) => retry(ctx, append),
                 Timer::Feature(timer) => features.on_timer(ctx, timer),
                 Timer::ResetBudget => eviction.reset_budget(ctx),

@@ -39,6 +39,8 @@ pub enum Input {
     /// A client has answered a ping, which proves that earlier acks and ends of streams have reached it. Pass
     /// this input after the requests that preceded the pong.
     Pong(SessionHandle, Ping),
+    /// A socket's client is one of Azure's SDKs that retry under a new ack id. Pass this input before its first publish.
+    SdkRecognised(SessionHandle, Box<SdkClient>),
     /// `Outbox::is_silent` may have changed for this session.
     SilenceChanged(SessionKey),
     /// A socket ended.
@@ -158,6 +160,15 @@ pub struct SessionHandle {
     pub attach_id: AttachId,
 }
 
+/// A client that is to get receipts.
+#[derive(Debug)]
+pub struct SdkClient {
+    /// Its session's token, as issued.
+    pub token: ReconnectionToken,
+    /// True if it has named itself. Otherwise it only writes its frames like an SDK.
+    pub is_named: bool,
+}
+
 /// A request to open a session for a new socket.
 #[derive(Debug)]
 pub struct OpenRequest {
@@ -236,8 +247,8 @@ pub struct ResumeRequest {
     pub new_token: Option<Box<NewToken>>,
 }
 
-/// The options in the HTTP request of a resume. `acknowledges_slowly` is derived from the `User-Agent`
-/// header. The other fields come from optional URL parameters, which are Oncewire extensions.
+/// The options in the HTTP request of a resume. `acknowledges_slowly` and `retries_late` are derived from the
+/// `User-Agent` header. The other fields come from optional URL parameters, which are Oncewire extensions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResumeOptions {
     /// A sequence ack, which takes effect before any message is sent again.
@@ -248,6 +259,8 @@ pub struct ResumeOptions {
     pub received: Option<SequenceId>,
     /// True if the client is known to take several seconds to send a sequence ack.
     pub acknowledges_slowly: bool,
+    /// True if the client is known to retry a request only after half a minute, at times.
+    pub retries_late: bool,
     /// The `SessionToken::id` of the access token that the client names, if it names one.
     pub token_id: Option<u64>,
     /// The count of [`Removals`](crate::log::Removals) that the client last got. The answer to its token then says

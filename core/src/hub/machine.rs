@@ -259,6 +259,7 @@ impl Hub {
             Input::SetWritersBehind(are_behind) => ctx.debts.turns.are_writers_behind = are_behind,
             Input::Timeout => dispatcher.fire_timers(),
             Input::Pong(..)
+            | Input::SdkRecognised(..)
             | Input::SilenceChanged(_)
             | Input::Pull(_)
             | Input::CancelPull(_)

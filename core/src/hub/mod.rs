@@ -79,7 +79,7 @@ pub use features::exports::*;
 pub use input::{
     Action, CallId, CallKind, Command, EventError, HandlerResponse, Input,
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, NewToken, OpenRequest, PullRequest, ResumeOptions,
-    ResumeRequest, SessionHandle, SocketEnd,
+    ResumeRequest, SdkClient, SessionHandle, SocketEnd,
 };
 pub use inspect::list::{GroupMember, LIST_PAGE_MAX, ListPage, SessionDetails, SessionSummary};
 pub use machine::Hub;

@@ -109,6 +109,11 @@ impl Attachment {
         self.outbox.lock().announce_limit(message_bytes_max);
     }
 
+    /// Returns true if the session's URL had `oncewire_client`.
+    pub fn is_extended(&self) -> bool {
+        self.outbox.lock().is_extended
+    }
+
     /// Handles pings and sequence acks immediately, since they need no append. Returns any other message,
     /// which the caller must pass to the hub in [`Input::Requests`](super::Input::Requests). A sequence ack
     /// is returned too if it reveals a rollback: its id is one that the log never assigned (R12).

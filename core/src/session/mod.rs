@@ -12,6 +12,7 @@
 
 mod ack_floor;
 mod events;
+mod group_states;
 mod limits;
 mod memberships;
 mod memory;
@@ -26,6 +27,7 @@ pub(crate) mod testing;
 
 pub use ack_floor::{AckFloorQueue, AckFloorTracker, Urgency};
 pub use events::SessionEvents;
+pub use group_states::{SessionGroupStates, group_state_bytes};
 pub use limits::{OutboxLimits, RequestLimits};
 pub use memberships::{
     Memberships, group_name_bytes, is_within_group_limits, member_metadata_bytes, membership_bytes,
@@ -41,6 +43,7 @@ pub use outbox::{
     OBSERVED_DELIVERIES_MAX, Outbox, Ping, ReaderEvent, SentItem, SessionCounters, SessionTotals,
     SharedMessage, SharedOutbox, SocketTimes, TransmitStatus,
 };
+pub use permissions::StatePermission;
 pub use permissions::{
     GroupPattern, PermissionError, Permissions, RoleNames, permission_entry_bytes,
 };

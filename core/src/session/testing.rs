@@ -118,6 +118,7 @@ pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Tim
 ///   ` after <sequence id>` comes last if `rewoundAfter` is above 0.
 /// * The response to invocation `id`: `response id hi`, `replay id hi` for a duplicate, or `response id
 ///   <error name>`.
+/// * `receipt <token>` for a receipt, and the whole frame for group states.
 /// * `pong`, `disconnected <reason>`, and `ping <offset> <time>` for a WebSocket ping.
 pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut received = Vec::new();
@@ -245,6 +246,11 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
             format!("closed {stream_id}{error}")
         }
         ServerMessage::Control(Downstream::Pong) => "pong".to_owned(),
+        ServerMessage::Control(Downstream::Connected {
+            reconnection_token: Some(token),
+            ..
+        }) if token.0.contains('.') => format!("receipt {}", token.0),
+        ServerMessage::Unknown => String::from_utf8_lossy(payload).into_owned(),
         ServerMessage::Control(Downstream::Connected {
             position, groups, ..
         }) => {

@@ -77,3 +77,6 @@ pub const PERMISSION_PATTERNS_MAX: usize = 10;
 pub const PATTERN_CHARS_MAX: usize = 1024;
 /// The maximum number of asterisks in a wildcard pattern. `**` counts as two.
 pub const PATTERN_ASTERISKS_MAX: usize = 5;
+
+/// The maximum size of the keys and values of a member's group state, in bytes.
+pub const GROUP_STATE_BYTES_MAX: usize = 1024;

@@ -4,8 +4,8 @@ use minicbor::{Decode, Encode};
 
 use super::{
     AckError, AckId, ConnectionId, DecodeError, Delivery, ErrorName, EventName, GroupName,
-    Metadata, Payload, PayloadKind, RequestKind, Settle, StreamAction, StreamId, StreamPart,
-    Tombstone, UserId,
+    GroupStateAction, Metadata, Payload, PayloadKind, RequestKind, Settle, StreamAction, StreamId,
+    StreamPart, Tombstone, UserId,
 };
 use crate::cbor;
 
@@ -140,10 +140,12 @@ pub enum Upstream {
         /// Set if the message starts the stream and the client wants an ack.
         ack_id: Option<AckId>,
     },
-    /// Sets, subscribes to or unsubscribes from a group's state. The gateway refuses it as unsupported.
+    /// Sets, subscribes to or unsubscribes from a group's state.
     GroupState {
         /// The group.
         group: GroupName,
+        /// Which of the three it is.
+        action: GroupStateAction,
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
@@ -533,6 +535,13 @@ pub enum MessageDetail {
     /// The message comes from a subscription, and is for one worker only.
     #[n(1)]
     Delivery(#[n(0)] Delivery),
+    /// The message tells a subscriber of its group's states. Its payload is a JSON array of the items.
+    #[n(2)]
+    GroupStates {
+        /// False for an update.
+        #[n(0)]
+        is_snapshot: bool,
+    },
 }
 
 impl MessageDetail {
@@ -552,6 +561,7 @@ impl MessageDetail {
     pub fn text_bytes(&self) -> usize {
         match self {
             Self::Stream(part) => part.text_bytes(),
+            Self::GroupStates { .. } => 0,
             Self::Delivery(delivery) => {
                 let position_bytes = delivery.position.as_ref().map_or(0, String::len);
                 delivery.id.len() + delivery.subscription.len() + position_bytes
@@ -593,7 +603,7 @@ impl Message {
     pub fn stream(&self) -> Option<&StreamPart> {
         match self.detail.as_deref()? {
             MessageDetail::Stream(part) => Some(part),
-            MessageDetail::Delivery(_) => None,
+            MessageDetail::Delivery(_) | MessageDetail::GroupStates { .. } => None,
         }
     }
 
@@ -637,7 +647,22 @@ impl Message {
     pub fn delivery(&self) -> Option<&Delivery> {
         match self.detail.as_deref()? {
             MessageDetail::Delivery(delivery) => Some(delivery),
-            MessageDetail::Stream(_) => None,
+            MessageDetail::Stream(_) | MessageDetail::GroupStates { .. } => None,
+        }
+    }
+
+    /// Returns true for a snapshot or an update of group states.
+    pub fn is_group_states(&self) -> bool {
+        self.group_states().is_some()
+    }
+
+    /// For a message of group states, returns the group, and whether it is a snapshot.
+    pub(super) fn group_states(&self) -> Option<(&GroupName, bool)> {
+        match (self.detail.as_deref()?, &self.sender) {
+            (MessageDetail::GroupStates { is_snapshot }, Sender::Group { group, .. }) => {
+                Some((group, *is_snapshot))
+            }
+            _ => None,
         }
     }
 

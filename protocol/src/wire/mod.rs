@@ -45,6 +45,7 @@ mod close;
 mod codec;
 mod error;
 mod frame;
+mod group_state;
 mod json;
 pub mod limits;
 mod memory;
@@ -69,7 +70,8 @@ pub use codec::{
 };
 pub use error::{AckError, DecodeError, ErrorName};
 pub use frame::{COMPRESSED_BIT, FrameKind, Opcode, frame_header_bytes, write_frame_header};
-pub use json::{decode_json_content, encode_rest_message};
+pub use group_state::{GroupState, GroupStateAction, encode_group_state_item};
+pub use json::{decode_json_content, encode_rest_message, is_written_like_an_sdk};
 pub use memory::allocation_bytes;
 pub use message::{
     Downstream, InvokeResponse, Message, MessageDetail, PositionFields, ReconnectionToken,

@@ -33,8 +33,7 @@ pub enum RequestKind {
     StreamData,
     /// `streamEnd`.
     StreamEnd,
-    /// Azure's requests to set a group's state, and to start or stop watching that state. Decoded only so
-    /// that it can be refused.
+    /// Azure's requests to set a group's state, and to start or stop watching that state.
     GroupState,
     /// The type is missing, or not part of the subprotocol.
     Unknown,

@@ -31,8 +31,8 @@ pub struct SharedBody {
 enum BodyFormat {
     /// A complete, non-empty JSON object. A sequence id is inserted as its first property.
     Json,
-    /// The fields of a protobuf data message. A sequence id is appended as its last field.
-    Protobuf,
+    /// The fields of a protobuf message, such as a data message. A sequence id is appended as its last field.
+    Protobuf(ProtobufTags),
     /// Bytes that are sent unchanged, without a sequence id: a raw client's payload, or an encoded control
     /// message.
     Raw(Opcode),
@@ -40,10 +40,29 @@ enum BodyFormat {
 
 /// The start of a JSON message that has a sequence id, up to the id's digits.
 const JSON_SEQUENCE_ID: &[u8] = b"{\"sequenceId\":";
-/// The protobuf tag of the data message within a `DownstreamMessage`: field 2, length-delimited.
-const PROTOBUF_DATA_MESSAGE: u8 = 0x12;
-/// The protobuf tag of the sequence id within a data message: field 4, varint.
-const PROTOBUF_SEQUENCE_ID: u8 = 0x20;
+
+/// The tags that frame a protobuf body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ProtobufTags {
+    /// That of the body within a `DownstreamMessage`.
+    body: u8,
+    /// That of the sequence id within the body.
+    sequence_id: u8,
+}
+
+impl ProtobufTags {
+    /// Takes the numbers of a length-delimited field and of a varint field, both below 16.
+    const fn new(body: u8, sequence_id: u8) -> Self {
+        Self {
+            body: body << 3 | 2,
+            sequence_id: sequence_id << 3,
+        }
+    }
+}
+
+const DATA_MESSAGE: ProtobufTags = ProtobufTags::new(2, 4);
+const GROUP_STATE_UPDATE: ProtobufTags = ProtobufTags::new(9, 3);
+const GROUP_STATE_SNAPSHOT: ProtobufTags = ProtobufTags::new(10, 3);
 
 /// [`JSON_SEQUENCE_ID`] and 21 commas. The id overwrites at most 20 of them, so a comma always follows it.
 const JSON_PREFIX_TEMPLATE: &[u8; 35] = b"{\"sequenceId\":,,,,,,,,,,,,,,,,,,,,,";
@@ -58,8 +77,20 @@ impl SharedBody {
 
     pub(super) fn protobuf(data_message: Bytes) -> Self {
         Self {
-            format: BodyFormat::Protobuf,
+            format: BodyFormat::Protobuf(DATA_MESSAGE),
             bytes: data_message,
+        }
+    }
+
+    pub(super) fn protobuf_group_states(items: Bytes, is_snapshot: bool) -> Self {
+        let tags = if is_snapshot {
+            GROUP_STATE_SNAPSHOT
+        } else {
+            GROUP_STATE_UPDATE
+        };
+        Self {
+            format: BodyFormat::Protobuf(tags),
+            bytes: items,
         }
     }
 
@@ -122,7 +153,7 @@ impl SharedBody {
     fn opcode(&self) -> Opcode {
         match self.format {
             BodyFormat::Json => Opcode::Text,
-            BodyFormat::Protobuf => Opcode::Binary,
+            BodyFormat::Protobuf(_) => Opcode::Binary,
             BodyFormat::Raw(opcode) => opcode,
         }
     }
@@ -143,7 +174,7 @@ impl SharedBody {
     fn prefix_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
         match (self.format, sequence_id) {
             (BodyFormat::Json, Some(id)) => JSON_SEQUENCE_ID.len() + decimal_digits(id) + 1,
-            (BodyFormat::Protobuf, id) => 1 + encoded_len_varint(self.data_bytes(id)),
+            (BodyFormat::Protobuf(_), id) => 1 + encoded_len_varint(self.data_bytes(id)),
             (BodyFormat::Json, None) | (BodyFormat::Raw(_), _) => 0,
         }
     }
@@ -159,8 +190,8 @@ impl SharedBody {
     ) {
         match (self.format, sequence_id) {
             (BodyFormat::Json, Some(id)) => write_json_prefix(id, prefix_bytes, out),
-            (BodyFormat::Protobuf, id) => {
-                out.put_u8(PROTOBUF_DATA_MESSAGE);
+            (BodyFormat::Protobuf(tags), id) => {
+                out.put_u8(tags.body);
                 encode_varint(self.data_bytes(id), out);
             }
             (BodyFormat::Json, None) | (BodyFormat::Raw(_), _) => {}
@@ -170,15 +201,15 @@ impl SharedBody {
     /// Returns the number of bytes that [`SharedBody::write_suffix`] appends.
     fn suffix_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
         match (self.format, sequence_id) {
-            (BodyFormat::Protobuf, Some(id)) => 1 + encoded_len_varint(id),
+            (BodyFormat::Protobuf(_), Some(id)) => 1 + encoded_len_varint(id),
             _ => 0,
         }
     }
 
     /// Appends the bytes that follow the shared body: the sequence id of a protobuf message, if any.
     fn write_suffix(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
-        if let (BodyFormat::Protobuf, Some(id)) = (self.format, sequence_id) {
-            out.extend_from_slice(&[PROTOBUF_SEQUENCE_ID]);
+        if let (BodyFormat::Protobuf(tags), Some(id)) = (self.format, sequence_id) {
+            out.extend_from_slice(&[tags.sequence_id]);
             encode_varint(id, out);
         }
     }

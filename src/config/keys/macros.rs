@@ -93,7 +93,8 @@ macro_rules! config_tables {
 
         overridable {$(
             $(#[doc = $doc:literal])*
-            $key:ident: $type:ty = $default:expr $(, range: $range:expr)? $(, reloadable: $reloadable:literal)?;
+            $key:ident: $type:ty = $default:expr
+                $(, range: $range:expr)? $(, example: $example:literal)? $(, reloadable: $reloadable:literal)?;
         )*}
 
         $(#[$hub_attribute:meta])*
@@ -106,7 +107,7 @@ macro_rules! config_tables {
                 $(
                     $(#[doc = $doc])*
                     #[schemars(extend("x-hub-override" = true))]
-                    $key: $type = $default $(, range: $range)? $(, reloadable: $reloadable)?;
+                    $key: $type = $default $(, range: $range)? $(, example: $example)? $(, reloadable: $reloadable)?;
                 )*
             }
         }

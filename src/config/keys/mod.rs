@@ -669,20 +669,21 @@ config_tables! {
         /// gateway recognizes retries with the header `Repeatability-Request-ID` even if this key is `off`.
         idempotency: Idempotency = Idempotency::Sends;
 
-        /// Turns on the retry guard, which prevents duplicate messages from Azure's client SDKs. After a
-        /// reconnect, these SDKs may send a request again under a new ack id. For this many seconds after a
-        /// session resumes, the gateway recognizes such a request, and does not execute it twice.
+        /// Replaces the default protection against duplicate messages from Azure's client SDKs. After a reconnect, these
+        /// SDKs may send a request again under a new ack id. By default, the gateway recognizes such a retry of a publish
+        /// in JSON, by sending receipts to the SDKs. The value 0 turns that off, and leaves no protection.
         ///
-        /// The time must cover all of an SDK's retries: set 60 for Azure's synchronous Python SDK, and 10 for
-        /// Azure's other SDKs. The value 0 turns the retry guard off. This key is a hub rule: the hub stores
-        /// the value with its data, so that all gateways agree on it.
+        /// Any other value turns on the retry guard for all clients, without receipts. It also covers protobuf, events, and
+        /// retries in any order. For this many seconds after a session resumes, the gateway does not execute a request that
+        /// equals a recent one. Set 60 for Azure's synchronous Python SDK, and 10 for Azure's other SDKs. This key is a hub
+        /// rule: the hub stores the value with its data, so that all gateways agree on it.
         ///
         /// Cost: up to one WebSocket ping a second for each socket that publishes.
         ///
-        /// Danger: after a session resumes, the gateway can mistake a new message for a retry, and drop it.
-        /// This can happen if the new message equals a message that the client sent in the last second or two
-        /// before it lost its connection.
-        retry_guard_seconds: u32 = 0, range: 0..=3600, reloadable: true;
+        /// Danger: with a value above 0, the gateway can mistake a new message for a retry, and drop it. This can
+        /// happen if the new message equals a message that the client sent in the last second or two before it lost its
+        /// connection.
+        retry_guard_seconds: Option<u32> = None, range: 0..=3600, example: 10, reloadable: true;
 
         /// Turns on deduplication by message id. A publisher gives a message an id in the metadata
         /// `oncewire-message-id`. The hub publishes a message with that id only once, and refuses different

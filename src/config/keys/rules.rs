@@ -14,8 +14,8 @@ pub const RETRY_GUARD_FLAG_SECONDS: u32 = 10;
 /// The main hub of the demo page. The page's chat runs in it.
 pub const DEMO_HUB: &str = "demo";
 
-/// The two hubs in which the demo page shows the effect of a lost ack. While the demo is on, the retry guard
-/// is off in the first and on in the second, regardless of `retry_guard_seconds`.
+/// The two hubs in which the demo page shows the effect of a lost ack. While the demo is on, the first has no
+/// protection against retries, and the second has the default, regardless of `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
 /// The hub in which the demo page overflows an outbox, and lets a session expire. While the demo is on, its limits are so
@@ -31,6 +31,15 @@ pub const DEMO_HUBS: [&str; 4] = [
 ];
 
 impl Config {
+    /// Returns a hub's `retry_guard_seconds`. Without one, Azure's SDKs get receipts.
+    pub fn retry_guard_seconds_of(&self, hub: &str) -> Option<u32> {
+        match DEMO_GUARD_HUBS {
+            [off, _] if self.demo && hub.eq_ignore_ascii_case(off) => Some(0),
+            [_, on] if self.demo && hub.eq_ignore_ascii_case(on) => None,
+            _ => self.hub(hub).retry_guard_seconds,
+        }
+    }
+
     /// Returns the general rules with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rules(&self, hub: &str) -> Rules {
         let settings = self.hub(hub);
@@ -38,11 +47,7 @@ impl Config {
             window_seconds: settings.message_id_window_seconds,
             messages_max: settings.message_id_messages_max,
         });
-        let retry_guard_seconds = match DEMO_GUARD_HUBS {
-            [off, _] if self.demo && hub.eq_ignore_ascii_case(off) => 0,
-            [_, on] if self.demo && hub.eq_ignore_ascii_case(on) => RETRY_GUARD_FLAG_SECONDS,
-            _ => settings.retry_guard_seconds,
-        };
+        let retry_guard_seconds = self.retry_guard_seconds_of(hub).unwrap_or(0);
         let history = self.history_rules(hub);
         let mut rules = Rules {
             retry_guard_seconds,
@@ -231,11 +236,14 @@ mod tests {
         let [off, on] = DEMO_GUARD_HUBS;
         let seconds = |demo, text| {
             let config = Config { demo, ..load(text) };
-            [off, on, "demo"].map(|hub| config.rules(hub).retry_guard_seconds)
+            [off, on, "demo"].map(|hub| config.retry_guard_seconds_of(hub))
         };
-        assert_eq!(seconds(true, ""), [0, 10, 0]);
-        assert_eq!(seconds(true, "retry_guard_seconds = 5"), [0, 10, 5]);
-        assert_eq!(seconds(false, "retry_guard_seconds = 5"), [5, 5, 5]);
+        assert_eq!(seconds(true, ""), [Some(0), None, None]);
+        assert_eq!(
+            seconds(true, "retry_guard_seconds = 5"),
+            [Some(0), None, Some(5)]
+        );
+        assert_eq!(seconds(false, "retry_guard_seconds = 5"), [Some(5); 3]);
     }
 
     #[test]

@@ -232,9 +232,9 @@ impl DefaultArgs {
 /// The flags that set the rules of all hubs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct RuleArgs {
-    /// Publish a message only once if one of Azure's SDKs sends it again because the acknowledgement was lost.
-    /// The gateway may then also drop an identical message that a client sends on purpose right after a
-    /// reconnect. Sets retry_guard_seconds to 10, unless that is higher
+    /// Recognize every retry of Azure's SDKs by its content, also in protobuf and for events. The gateway may
+    /// then also drop an identical message that a client sends on purpose right after a reconnect. Sets
+    /// retry_guard_seconds to 10, unless that is higher
     #[arg(
         id = "retry_guard_seconds",
         long = "retry-guard",
@@ -247,7 +247,9 @@ pub struct RuleArgs {
 impl RuleArgs {
     fn apply(self, config: &mut Config) {
         if self.retry_guard {
-            config.retry_guard_seconds = config.retry_guard_seconds.max(RETRY_GUARD_FLAG_SECONDS);
+            config.retry_guard_seconds = config
+                .retry_guard_seconds
+                .max(Some(RETRY_GUARD_FLAG_SECONDS));
         }
     }
 }

@@ -13,6 +13,7 @@ mod faults;
 mod parser;
 mod partial_messages;
 mod reader;
+mod sdk;
 mod streams;
 mod writer;
 
@@ -43,6 +44,7 @@ pub use faults::{Fault, FaultInjector, SocketFilter};
 use parser::ParserSettings;
 pub(super) use partial_messages::PartialMessages;
 use reader::Reader;
+pub(super) use sdk::{Candidate, NamedSdk};
 use streams::{PlainStream, TlsStream};
 use writer::{ReadHalf, Writer};
 
@@ -80,6 +82,8 @@ pub(super) struct SocketInfo {
     pub has_compression: bool,
     /// The turns for large compressed messages.
     pub inflaters: Arc<Inflaters>,
+    /// Set until the first publish, if the client may be an SDK that gets receipts.
+    pub candidate: Option<Candidate>,
 }
 
 impl SocketInfo {
@@ -328,6 +332,7 @@ mod tests {
             engine,
             has_compression: false,
             inflaters: Inflaters::new(),
+            candidate: None,
         });
         let writer_bytes = size_of_val(&*writer);
         let read_half = ReadHalf(Arc::clone(&writer));

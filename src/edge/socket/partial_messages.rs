@@ -83,6 +83,7 @@ mod tests {
             engine: Engine::new(Arc::default(), Arc::new(MemoryStore::default()), BootId(1)),
             has_compression: false,
             inflaters: Inflaters::new(),
+            candidate: None,
         };
         partial_messages.new_charge(&info, link)
     }

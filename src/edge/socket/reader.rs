@@ -104,6 +104,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         info: Box<SocketInfo>,
         settings: Settings,
     ) -> Self {
+        let awaits_publish = info.candidate.is_some();
         let mut reader = Self {
             io,
             input: None,
@@ -114,6 +115,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             driver: SocketReader {
                 encoding: settings.encoding,
                 raw_target: settings.raw_target,
+                awaits_publish,
             },
         };
         if !read_ahead.is_empty() {
@@ -160,6 +162,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Each read and each batch leads here before the reader waits for anything, so the input is charged here.
     async fn submit(&mut self, batch: ReadBatch) -> Option<ReadEnd> {
         self.charge_input();
+        if let Some(publish) = &batch.first_publish {
+            Box::pin(self.recognise(publish)).await;
+        }
         let mut sending = pin!(async {
             if !batch.requests.is_empty() {
                 self.socket.submit(batch.requests).await;
@@ -184,6 +189,16 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return Some(self.interruption_reason());
         }
         None
+    }
+
+    /// Tells the hub if the socket's first publish is an SDK's.
+    async fn recognise(&mut self, publish: &[u8]) {
+        self.driver.awaits_publish = false;
+        if let Some(candidate) = self.info.candidate.take()
+            && let Some(client) = candidate.recognise(publish, &self.info).await
+        {
+            self.socket.report_sdk(client).await;
+        }
     }
 
     /// Lets other tasks run before more of this socket's input is handled. Returns false if reading is interrupted.

@@ -65,7 +65,7 @@ use bytes::Bytes;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use oncewire_protocol::wire::raw::RawTarget;
-use oncewire_protocol::wire::{ConnectionId, HubName, UserId};
+use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol, UserId};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -76,6 +76,7 @@ use super::listener::TimeoutStream;
 use super::query::Query;
 use super::refusal::{RequestInfo, UpgradeError};
 use super::shared::Shared;
+use super::socket::NamedSdk;
 use super::unsupported::{UnsupportedProtocol, is_socket_io, offers_mqtt};
 use super::{socket, sse, tls};
 use crate::config::Config;
@@ -230,6 +231,8 @@ struct Handshake {
     permit: Option<Permit>,
     /// The response's `Sec-WebSocket-Extensions`, once the client's offer of compression has been accepted.
     compression: Option<&'static str>,
+    /// The SDK that the `User-Agent` names.
+    sdk: Option<NamedSdk>,
 }
 
 impl Handshake {
@@ -244,6 +247,7 @@ impl Handshake {
             handshake_slot: head.extensions.remove(),
             permit: head.extensions.remove(),
             compression: None,
+            sdk: NamedSdk::of(&head.headers),
             shared: Arc::clone(shared),
             config,
             request_info,
@@ -293,7 +297,8 @@ impl Handshake {
                 Outcome::Attached(Box::new(client))
             }
             UpgradeKind::Resume(mut params) => {
-                params.options.acknowledges_slowly = resume::acknowledges_slowly(&head.headers);
+                params.options.acknowledges_slowly = self.sdk == Some(NamedSdk::Java);
+                params.options.retries_late = self.sdk == Some(NamedSdk::Python);
                 resume::resume(self, &head, &params, &selection).await?
             }
             UpgradeKind::MalformedResume => resume::refuse_malformed(self),
@@ -450,6 +455,7 @@ impl Handshake {
             handshake_slot,
             permit,
             compression,
+            sdk,
         } = self;
         let Ok(Ok(upgraded)) = timeout_at(deadline, on_upgrade).await else {
             return tracing::debug!("the upgrade was not completed");
@@ -491,7 +497,16 @@ impl Handshake {
                 .clone()
                 .filter(|faults| faults.applies_to(&hub)),
         };
+        let may_get_receipts = selection.subprotocol == Subprotocol::JsonReliable
+            && sdk != Some(NamedSdk::Java)
+            && !socket.attachment().is_extended()
+            && config.retry_guard_seconds_of(hub.as_str()).is_none();
+        let candidate = may_get_receipts.then(|| socket::Candidate {
+            tokens: Arc::clone(&shared.edge.reconnection_tokens),
+            is_named: sdk.is_some(),
+        });
         let info = Box::new(socket::SocketInfo {
+            candidate,
             hub,
             principal: socket.principal(),
             connection_id,

@@ -237,7 +237,7 @@ impl PendingSession {
             connection_id: self.connection_id.clone(),
             user_id,
             subprotocol: self.selection.subprotocol,
-            custom_subprotocol: self.selection.custom_name(),
+            custom_subprotocol: self.selection.custom_name().map(Box::from),
             address,
             is_hidden: false,
         }

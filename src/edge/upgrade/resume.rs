@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
-use axum::http::header::USER_AGENT;
-use axum::http::{HeaderMap, request};
+use axum::http::request;
 use bytes::BytesMut;
 use oncewire_core::driver::socket::frames;
-use oncewire_core::hub::{NewToken, OpenError, TombstoneLookup};
+use oncewire_core::hub::{NewToken, OpenError, TombstoneLookup, split_receipt};
 use oncewire_core::log::LogEpoch;
 use oncewire_protocol::wire::{
     Close, ConnectionId, Downstream, ReconnectionToken, encode_downstream,
@@ -170,14 +169,6 @@ async fn attach(
     Err(UpgradeError::Unavailable.into())
 }
 
-/// Returns true for Azure's Java client, which sends sequence acks only every five seconds.
-pub(super) fn acknowledges_slowly(headers: &HeaderMap) -> bool {
-    headers
-        .get(USER_AGENT)
-        .and_then(|value| value.to_str().ok())
-        .is_some_and(|text| text.contains("azsdk-java-"))
-}
-
 /// Logs and counts a resume whose request is malformed, and returns `Outcome::ResumeRefused`.
 pub(super) fn refuse_malformed(
     Handshake {
@@ -217,6 +208,7 @@ async fn find_hub(handshake: &Handshake, params: &ResumeParams) -> Result<HubHan
     } = params;
     let edge = &handshake.shared.edge;
     let tokens = &edge.reconnection_tokens;
+    let (token, _) = split_receipt(token);
     let verify = |epoch: LogEpoch| tokens.verify(token, hub.as_str(), id.as_str(), epoch.0);
     let mut found = edge.engine.hub_for_resume(hub).await;
     if let Ok(None) = found {

@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_core::driver::socket::submit;
-use oncewire_core::hub::{Attachment, Hub, Input, ReaderStart, SocketEnd};
+use oncewire_core::hub::{Attachment, Hub, Input, ReaderStart, SdkClient, SocketEnd};
 use oncewire_core::log::AddressTag;
 use oncewire_core::session::{Ping, Principal, Request};
 use oncewire_protocol::wire::UserId;
@@ -100,6 +100,14 @@ impl AttachedSocket {
             if let Some(pending_send) = pending_send {
                 pending_send.await;
             }
+        }
+    }
+
+    /// Tells the hub that the client is an SDK that gets receipts.
+    pub async fn report_sdk(&self, client: SdkClient) {
+        let input = Input::SdkRecognised(self.attachment.session, Box::new(client));
+        if let Some(pending_send) = self.send(HubMessage::Input(input)) {
+            pending_send.await;
         }
     }
 

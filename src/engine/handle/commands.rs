@@ -109,6 +109,7 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
         | Body::Cluster(_)
         | Body::Webhook(_)
         | Body::Ack(_)
+        | Body::GroupStatesSent(_)
         | Body::NotificationsSent(_) => Err(CommandError::Unavailable),
     }
 }

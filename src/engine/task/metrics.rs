@@ -164,6 +164,7 @@ impl HubMetrics {
         add(&metrics.rate_limited, stats.ended_for_rate);
         add(&metrics.rolled_back, stats.ended_for_rollback);
         add(&metrics.presence_messages, stats.presence_messages);
+        add(&metrics.group_state_messages, stats.group_state_messages);
         add(&metrics.presence_suspensions, stats.presence_suspensions);
         add(
             &metrics.presence_events_dropped,

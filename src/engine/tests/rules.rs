@@ -551,7 +551,7 @@ async fn each_destructive_change_waits_for_a_confirmation_also_in_a_closed_hub()
         .await;
         assert!(!is_duplicate(&engine).await);
         let destructive = Config {
-            retry_guard_seconds: 10,
+            retry_guard_seconds: Some(10),
             ..destructive
         };
         sweep_until(&engine, || open_files(&directory) == 0).await;

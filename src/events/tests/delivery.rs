@@ -257,13 +257,13 @@ async fn an_event_with_an_invalid_header_value_is_not_sent() {
         Err(EventError::Failed)
     );
     let mut event = user_event("c", "hi");
-    event.subject.identity.custom_subprotocol = Some("é".to_owned());
+    event.subject.identity.custom_subprotocol = Some("é".into());
     assert_eq!(
         handlers.user_event(&hub(), event).await,
         Err(EventError::Failed)
     );
     let mut notification = disconnected("c");
-    notification.subject.identity.custom_subprotocol = Some("é".to_owned());
+    notification.subject.identity.custom_subprotocol = Some("é".into());
     handlers.disconnected(&hub(), notification).await;
     assert_eq!(application.events().len(), 0);
 }

@@ -1,7 +1,7 @@
 /**
  * Upgrades to a gateway with a new record and checkpoint version, and tries to go back.
  *
- * The new build is this one with tests/upgrade/next-version.patch. It follows each publish with a record of version 3, if
+ * The new build is this one with tests/upgrade/next-version.patch. It follows each publish with a record of version 4, if
  * it may, and shows their sum as `tallied` in the delivery audit.
  */
 import assert from "node:assert/strict";
@@ -23,9 +23,9 @@ const OLD = binary("oncewire");
 const build = await run(repositoryFile("tests/upgrade/build-next-version"), []);
 const NEW = build.stdout.trim();
 
-const NEWER_RECORD = /format version 3 is unknown/;
-const NEWER_CHECKPOINT = /checkpoint version 3 is unknown/;
-const NEWER_DATA = /version 3 is unknown/;
+const NEWER_RECORD = /format version 4 is unknown/;
+const NEWER_CHECKPOINT = /checkpoint version 4 is unknown/;
+const NEWER_DATA = /version 4 is unknown/;
 
 /** A gateway knows its cluster after 10 heartbeats, and tells its hubs within another. */
 const SETTLED_HEARTBEATS = 14;
@@ -259,7 +259,7 @@ class Cluster {
     await until("three heartbeats with publishes", async () => {
       for (const hub of ["chat", fresh]) {
         await publish(gateway, hub);
-        assert.equal(await tallied(gateway, hub), 0, `version 3 in ${hub}`);
+        assert.equal(await tallied(gateway, hub), 0, `version 4 in ${hub}`);
       }
       return (await heartbeats(gateway)) >= start + 3;
     });
@@ -377,7 +377,7 @@ async function publish(gateway, hub, group = "other", data = "text") {
 }
 
 function publishUntilTallied(gateway, hub) {
-  return until(`version 3 in ${hub}`, async () => {
+  return until(`version 4 in ${hub}`, async () => {
     await publish(gateway, hub);
     return tallied(gateway, hub);
   });

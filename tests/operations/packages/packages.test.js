@@ -134,7 +134,10 @@ describe("the packages", { concurrency: true }, () => {
     await t.test("it fails without the retry guard", async () => {
       await paste(
         "chat.test.mjs",
-        sample.replace("{ retry_guard_seconds: 30 }", ""),
+        sample.replace(
+          "startGateway()",
+          "startGateway({ retry_guard_seconds: 0 })",
+        ),
       );
       await assert.rejects(
         run(commands.split("\n")[1]),

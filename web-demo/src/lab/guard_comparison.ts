@@ -79,7 +79,7 @@ class Side {
         "data-state": "new",
       },
       hasGuard
-        ? h("h3", {}, "With ", h("code", {}, "--retry-guard"))
+        ? h("h3", {}, "By default")
         : h("h3", {}, "Without the retry guard"),
       this.#received,
       h("p", { role: "status" }, this.#verdict, " ", this.#story),

@@ -17,6 +17,8 @@ pub struct SocketReader {
     pub encoding: Encoding,
     /// The publish target, for a raw client whose messages go to a group.
     pub raw_target: Option<RawTarget>,
+    /// True while the caller wants [`ReadBatch::first_publish`].
+    pub awaits_publish: bool,
 }
 
 /// The result of one read from the socket.
@@ -24,6 +26,8 @@ pub struct SocketReader {
 pub struct ReadBatch {
     /// The requests to pass to the hub, in order.
     pub requests: Vec<Request>,
+    /// The frame of the first publish with an ack id, if the reader awaits one. It tells whether the client is an SDK.
+    pub first_publish: Option<Bytes>,
     /// The latest of the hub's WebSocket pings that the client answered in this read. The hub queues a
     /// ping behind replies such as acks, so the pong proves that they have reached the client. The caller
     /// must pass this to the hub after `requests`.
@@ -84,6 +88,13 @@ impl SocketReader {
         };
         match decoded {
             Ok(message) => {
+                if self.awaits_publish
+                    && let Upstream::SendToGroup {
+                        ack_id: Some(_), ..
+                    } = message
+                {
+                    batch.first_publish.get_or_insert_with(|| data.clone());
+                }
                 if let Some(message) = attachment.receive(message) {
                     let bytes = data.len();
                     batch.requests.push(Request { message, bytes });
@@ -112,7 +123,7 @@ impl SocketReader {
         data: &Bytes,
         error: &DecodeError,
     ) -> Option<Upstream> {
-        if !attachment.outbox.lock().is_extended {
+        if !attachment.is_extended() {
             return None;
         }
         decode_invalid(self.encoding, kind, data, error)

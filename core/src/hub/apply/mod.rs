@@ -151,6 +151,7 @@ fn apply_body(ctx: &mut ApplyContext, features: &mut Features) {
         | Body::Subscription(_)
         | Body::Configured(_)
         | Body::NotificationsSent(_)
+        | Body::GroupStatesSent(_)
         | Body::History(_)
         | Body::Producer(_) => features.apply(ctx),
     }

@@ -38,9 +38,11 @@ impl Progress {
         match class {
             RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
             RecordClass::Revocation(_) => Some(Self::Revocation(0)),
-            RecordClass::Delivery(MessageSource::Transaction(_) | MessageSource::Presence(_)) => {
-                Some(Self::Messages(0))
-            }
+            RecordClass::Delivery(
+                MessageSource::Transaction(_)
+                | MessageSource::Presence(_)
+                | MessageSource::GroupStates(_),
+            ) => Some(Self::Messages(0)),
             RecordClass::Delivery(MessageSource::Streamed(streamed))
                 if streamed.parts().len() > 1 =>
             {

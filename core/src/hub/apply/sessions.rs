@@ -34,6 +34,7 @@ pub fn apply_session_record(
                 }
             });
         }
+        SessionRecord::GroupState { .. } => features.apply(ctx),
         SessionRecord::Away { is_away, .. } => {
             ctx.update_session(|session| session.set_away(*is_away))
         }

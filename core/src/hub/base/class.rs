@@ -52,6 +52,7 @@ impl<'a> RecordClass<'a> {
                 | MessageSource::Reply(_)
                 | MessageSource::Transaction(_)
                 | MessageSource::Presence(_)
+                | MessageSource::GroupStates(_)
                 | MessageSource::Assigned(_)
                 | MessageSource::Streamed(_),
             ) => None,
@@ -68,6 +69,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::Webhook(record) => record
             .reply()
             .map_or(Plain, |reply| Delivery(MessageSource::Reply(reply))),
+        Body::GroupStatesSent(sent) => Delivery(MessageSource::GroupStates(&sent.messages)),
         Body::NotificationsSent(sent) => Delivery(MessageSource::Presence(&sent.messages)),
         Body::Subscription(SubscriptionRecord::Assigned(assigned)) => {
             Delivery(MessageSource::Assigned(assigned))

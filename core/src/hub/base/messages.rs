@@ -7,8 +7,9 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Assigned, Audience, Body, ClientKey, HandlerReply, LatestPublisher, MessageRecord, MessageRef,
-    PresenceMessage, Published, Selection, Sent, Streamed, Time, Transaction,
+    Assigned, Audience, Body, ClientKey, GroupStatesMessage, HandlerReply, LatestPublisher,
+    MessageRecord, MessageRef, PresenceMessage, Published, Selection, Sent, Streamed, Time,
+    Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
@@ -22,6 +23,8 @@ pub enum MessageSource<'a> {
     Sent(&'a Sent),
     /// Presence messages.
     Presence(&'a [PresenceMessage]),
+    /// Snapshots and updates of group states.
+    GroupStates(&'a [GroupStatesMessage]),
     /// An event handler's reply.
     Reply(&'a HandlerReply),
     /// A transaction, which has one message for each of its items.
@@ -98,6 +101,9 @@ impl<'a> MessageSource<'a> {
                     *ttl_seconds,
                 )
             }
+            Self::GroupStates(messages) => {
+                return Some((messages.get(part as usize)?.to_message(), None));
+            }
             Self::Presence(messages) => {
                 return Some((messages.get(part as usize)?.to_message(), None));
             }
@@ -139,7 +145,7 @@ impl<'a> MessageSource<'a> {
             Self::Transaction(transaction) => transaction.items.len(),
             Self::Streamed(streamed) => streamed.message_count(),
             Self::Sent(_) => 1,
-            Self::Reply(_) | Self::Presence(_) | Self::Assigned(_) => 0,
+            Self::Reply(_) | Self::Presence(_) | Self::GroupStates(_) | Self::Assigned(_) => 0,
         };
         (0..count).filter_map(move |part| {
             let group = match self {
@@ -149,7 +155,9 @@ impl<'a> MessageSource<'a> {
                 }
                 Self::Sent(sent) => whole_group(sent),
                 Self::Streamed(streamed) => Some(&streamed.stream.options.group),
-                Self::Reply(_) | Self::Presence(_) | Self::Assigned(_) => None,
+                Self::Reply(_) | Self::Presence(_) | Self::GroupStates(_) | Self::Assigned(_) => {
+                    None
+                }
             };
             Some((part as u32, group?))
         })
@@ -167,6 +175,7 @@ impl<'a> MessageSource<'a> {
             Self::Published(_)
             | Self::Sent(_)
             | Self::Presence(_)
+            | Self::GroupStates(_)
             | Self::Reply(_)
             | Self::Transaction(_)
             | Self::Streamed(_)
@@ -199,7 +208,11 @@ impl<'a> MessageSource<'a> {
                 transaction.client.filter(|_| item.no_echo)
             }
             Self::Streamed(streamed) => streamed.stream.client,
-            Self::Sent(_) | Self::Reply(_) | Self::Presence(_) | Self::Assigned(_) => None,
+            Self::Sent(_)
+            | Self::Reply(_)
+            | Self::Presence(_)
+            | Self::GroupStates(_)
+            | Self::Assigned(_) => None,
         }
     }
 

@@ -68,7 +68,7 @@ impl RequestSummary {
             Upstream::JoinGroup { group, .. } => Self::new("joinGroup", [group]),
             Upstream::LeaveGroup { group, .. } => Self::new("leaveGroup", [group]),
             Upstream::SendToGroup { group, .. } => Self::new("sendToGroup", [group]),
-            Upstream::GroupState { group, .. } => Self::new("groupState", [group]),
+            Upstream::GroupState { group, action, .. } => Self::new(action.name(), [group]),
             Upstream::Transaction {
                 messages,
                 settlements,

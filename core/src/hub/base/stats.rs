@@ -102,6 +102,8 @@ pub struct Stats {
     pub revocations: u64,
     /// Messages that were sent to companion groups.
     pub presence_messages: u64,
+    /// Snapshots and updates of group states that this gateway has proposed as the leader.
+    pub group_state_messages: u64,
     /// Suspensions of a group's presence messages.
     pub presence_suspensions: u64,
     /// Presence events that were dropped because those already waiting for event handlers had reached the

@@ -11,6 +11,8 @@ use crate::session::Principal;
 pub enum Timer {
     /// A detached session's retention period has ended.
     Expire(SessionKey),
+    /// The acks that wait for the probe before a session's first receipt may be due.
+    HeldAcks(SessionKey),
     /// A failed append is due for a retry.
     Retry(AppendId),
     /// A feature's timer has expired.

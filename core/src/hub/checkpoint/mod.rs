@@ -38,6 +38,7 @@ impl Hub {
                 session.removals.clear();
                 session.additions.clear();
                 session.unconfirmed.clear();
+                session.receipts_confirmed = None;
                 session.counts = Default::default();
                 session.has_revision.clear();
             }

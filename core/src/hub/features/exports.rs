@@ -3,6 +3,7 @@
 pub use super::ack_floor::{
     ACK_FLOOR_DELAY_MS, ACK_FLOOR_DELAY_MS_MAX, ACK_FLOORS_PER_RECORD_MAX, ack_floor_delay_ms,
 };
+pub use super::group_states::requests::{GROUP_STATES_MAX, STATE_SUBSCRIPTIONS_MAX};
 pub use super::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use super::history::listing::{
     Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
@@ -17,6 +18,7 @@ pub use super::presence::events::PRESENCE_EVENTS_IN_FLIGHT_MAX;
 pub use super::producers::PRODUCERS_MAX;
 pub use super::reports::REPORT_DELAY_MS;
 pub use super::retry_guard::GUARD_PING_INTERVAL_MS;
+pub use super::retry_guard::receipts::{PROBE_ANSWER_WAIT_MS, PROBE_PONG_WAIT_MS, split_receipt};
 pub use super::retry_guard::session::UNCONFIRMED_MAX;
 pub use super::rules::{RulesStatus, WantedRules};
 pub use super::streams::STREAM_PING_INTERVAL_MS;

@@ -19,6 +19,7 @@ pub mod dedup;
 mod definitions;
 pub mod exports;
 pub mod fingerprints;
+pub mod group_states;
 pub mod history;
 pub mod hooks;
 pub mod invocations;
@@ -152,6 +153,7 @@ macro_rules! features {
 // * `tokens` precedes the other checks, whose answers would tell a revoked client about the hub.
 // * `dedup` and `message_ids` precede `producers`. The retry of a successful publish is then a duplicate,
 //   even if its producer has been fenced since.
+// * `group_states` precedes `presence`, which takes the changes of memberships away.
 // * `rules` and `subscriptions` precede `retention`, because they decide whether the log is retained.
 // * `streams` follows `history`, which looks up the stream that a record ends, and `subscriptions`, whose ended
 //   leases close streams.
@@ -163,6 +165,7 @@ features! {
     ack_floor { live: AckFloors, }
     webhooks { live: Notifications, }
     tombstones { live: Tombstones, }
+    group_states { live: GroupStates, }
     presence { state: SuspendedGroups, live: Presence, }
     subscriptions { state: Subscriptions, live: SubscriptionUpkeep, }
     retention { state: Retention, live: RetentionUpkeep, }

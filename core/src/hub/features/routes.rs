@@ -8,10 +8,12 @@ use std::task::Waker;
 
 use super::history::check::RewindCheck;
 use super::history::{positions, rewind};
+use super::retry_guard::receipts;
+pub use super::retry_guard::receipts::{holds_acks, send_before as send_receipt_before};
 pub use super::subscriptions::extensions::extension_of;
 use super::{
-    Features, HubState, ack_floor, fingerprints, invocations, presence, reports, retry_guard,
-    streams, subscriptions, tokens, tombstones, transactions, webhooks,
+    Features, HubState, ack_floor, fingerprints, group_states, invocations, presence, reports,
+    retry_guard, streams, subscriptions, tokens, tombstones, transactions, webhooks,
 };
 use crate::hub::base::ids::{AppendId, SessionKey};
 use crate::hub::base::proposals::FeaturePurpose;
@@ -23,7 +25,7 @@ use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
 use crate::hub::state::session::Session;
 use crate::log::{
     AckRecord, Body, CheckpointKey, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind,
-    RewindError, RewindPlan, Selection, SessionToken, Time, WebhookRecord,
+    RewindError, RewindPlan, Selection, SessionRecord, SessionToken, Time, WebhookRecord,
 };
 use crate::session::{AckFloorQueue, AppendOutcome, Rejection, Request};
 use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, UserId};
@@ -36,7 +38,9 @@ pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
     if tokens::renewal::rests_on_stale_state(session, body) {
         return Some(Rejection::StaleState);
     }
-    tokens::renewal::forbids_join(session, body).then_some(Rejection::RoleLost)
+    let is_forbidden = tokens::renewal::forbids_join(session, body)
+        || group_states::forbids_subscription(session, body);
+    is_forbidden.then_some(Rejection::RoleLost)
 }
 
 /// Called for the sessions that a send or a change of groups has selected, and for those that a removal has spared.
@@ -78,11 +82,16 @@ impl Features {
                 fingerprints::apply(ctx, &report.expiries);
             }
             Body::Subscription(record) => subscriptions::deliver(ctx, record),
+            Body::Session(SessionRecord::GroupState { group, change, .. }) => {
+                self.group_states.apply(ctx, group, change)
+            }
             Body::Configured(_) => self.presence.apply_configured(ctx),
             // Its only effects are those of `finish_record`.
             Body::Ack(AckRecord::RetrySuppressed { .. }) => {}
             // See `deliver_messages`.
-            Body::Message(MessageRecord::Transaction(_)) | Body::NotificationsSent(_) => {}
+            Body::Message(MessageRecord::Transaction(_))
+            | Body::NotificationsSent(_)
+            | Body::GroupStatesSent(_) => {}
             // These change only hub-wide state.
             Body::History(_) | Body::Producer(_) => {}
             // These belong to no feature.
@@ -107,6 +116,7 @@ impl Features {
             return;
         }
         let groups = tokens::renewal::apply(ctx, key, renewal);
+        group_states::apply_renewal(ctx, key);
         ctx.update_session(|session| {
             for group in &groups {
                 session.join(group, None);
@@ -156,6 +166,8 @@ pub fn deliver_messages(ctx: &mut ApplyContext, next_part: &mut u32) -> bool {
         transactions::advance(ctx, next_part)
     } else if let Body::NotificationsSent(_) = ctx.record.body {
         presence::delivery::advance(ctx, next_part)
+    } else if let Body::GroupStatesSent(_) = ctx.record.body {
+        group_states::advance(ctx, next_part)
     } else {
         streams::advance(ctx, next_part)
     }
@@ -172,6 +184,7 @@ impl Features {
                 fingerprints::on_pong(ctx, handle, ping);
                 self.streams.on_pong(ctx, handle, ping);
             }
+            Input::SdkRecognised(handle, client) => receipts::on_recognised(ctx, handle, *client),
             Input::SilenceChanged(key) => {
                 presence::away::review(ctx, key);
                 fingerprints::review(ctx, key);
@@ -225,7 +238,10 @@ impl Features {
             FeatureTimer::Fingerprints(key) => fingerprints::on_timer(ctx, key),
             FeatureTimer::History => self.history.on_timer(ctx),
             FeatureTimer::IdleStreams => self.streams.end_idle_streams(ctx),
-            FeatureTimer::Lists(principal) => self.presence.on_timer(ctx, principal),
+            FeatureTimer::Lists(principal) => {
+                self.presence.on_timer(ctx, principal);
+                self.group_states.on_timer(ctx, principal);
+            }
             FeatureTimer::LogStart => self.retention.on_timer(ctx),
             FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
             FeatureTimer::Paging => self.subscriptions.on_paging_timer(),
@@ -346,7 +362,9 @@ pub fn on_resumed(
     options: ResumeOptions,
 ) {
     let features = &mut ctx.sessions[key].features;
-    features.retry_guard.on_resume(ctx.now);
+    let (_, receipt) = receipts::split_receipt(&token.0);
+    let guard = &mut features.retry_guard;
+    guard.on_resume(ctx.now, receipt, options.retries_late);
     features.resume_token = Some(Box::new(token));
     retry_guard::schedule_ping(ctx, key);
     let names_token = options.token_id.is_some();
@@ -367,6 +385,7 @@ pub fn after_resume(ctx: &mut LiveContext, key: SessionKey) {
 /// Called when a session's socket has ended or is being replaced.
 pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
     presence::away::review(ctx, key);
+    receipts::on_socket_ended(ctx, key);
     subscriptions::sockets::on_socket_ended(ctx, key);
 }
 

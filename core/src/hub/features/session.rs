@@ -15,7 +15,7 @@ use super::tokens::session::{TokenState, named_groups_bytes};
 use super::{HubRules, HubState, Shared};
 use crate::hub::base::config::HubConfig;
 use crate::log::{ClientKey, MessageRef, Opened, Proposer, SessionCheckpoint, Time};
-use crate::session::{AckWindow, Arrival, SharedMessage};
+use crate::session::{AckWindow, Arrival, SessionGroupStates, SharedMessage};
 use crate::wire::{ConnectionId, GroupName, ReconnectionToken, Upstream};
 
 /// Each feature's state for one session. `save` decides which of it is stored.
@@ -30,6 +30,8 @@ pub struct SessionFeatures {
     pub invocations: Option<Box<Invocations>>,
     /// The requests that the client may retry under a new ack id.
     pub retry_guard: RetryGuard,
+    /// True while the hub has a timer set to send the retry guard's next ping.
+    pub has_ping_timer: bool,
     /// Set while this gateway holds the session, and some fingerprints of its ack ids have yet to expire.
     pub fingerprint_ages: Option<Box<FingerprintAges>>,
     /// The session's state for its streams. Created by the first stream request.
@@ -53,9 +55,21 @@ pub struct SessionFeatures {
     pub client: Option<ClientKey>,
     /// The session's refused publishes. Created by the first one.
     pub refusals: Option<Box<Refusals>>,
+    /// Created by the session's first request of group state. Change it through `SessionMut`.
+    pub group_states: Option<Box<SessionGroupStates>>,
 }
 
 impl SessionFeatures {
+    /// Returns the session's part in group state, if it has used that.
+    pub fn states_in_groups(&self) -> Option<&SessionGroupStates> {
+        self.group_states.as_deref()
+    }
+
+    /// Only for `SessionMut`, which keeps the hub's index in step.
+    pub fn states_in_groups_mut(&mut self) -> &mut SessionGroupStates {
+        self.group_states.get_or_insert_default()
+    }
+
     pub fn new(opened: &Opened) -> Self {
         let mut features = Self::default();
         *features.token = TokenState::new(opened);
@@ -109,11 +123,18 @@ impl SessionFeatures {
             receipts: Receipts::restore(std::mem::take(&mut stored.receipts), ack_window),
             invocations: has_invocations
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
-            retry_guard: RetryGuard::restore(std::mem::take(&mut stored.unconfirmed)),
+            retry_guard: RetryGuard::restore(
+                std::mem::take(&mut stored.unconfirmed),
+                stored.receipts_confirmed,
+            ),
             streams: SessionStreams::restore(std::mem::take(&mut stored.ended_streams)),
             gets_tombstone: stored.gets_tombstone,
             client: stored.client,
             refusals: Refusals::restore(&stored.overtaken),
+            group_states: stored
+                .group_states
+                .take()
+                .map(|states| Box::new(SessionGroupStates::restore(states))),
             ..Self::default()
         }
     }
@@ -134,8 +155,13 @@ impl SessionFeatures {
         if let Some(refusals) = &self.refusals {
             checkpoint.overtaken = refusals.to_checkpoint();
         }
+        checkpoint.group_states = self
+            .group_states
+            .as_deref()
+            .map(SessionGroupStates::to_checkpoint);
         checkpoint.token = self.token.to_checkpoint();
         checkpoint.unconfirmed = self.retry_guard.to_checkpoint();
+        checkpoint.receipts_confirmed = self.retry_guard.receipts_confirmed();
         if let Some(streams) = &self.streams {
             checkpoint.ended_streams = streams.to_checkpoint();
         }
@@ -159,6 +185,9 @@ impl SessionFeatures {
         }
         if let Some(refusals) = &self.refusals {
             bytes += refusals.memory_bytes();
+        }
+        if let Some(states) = &self.group_states {
+            bytes += states.memory_bytes();
         }
         bytes
     }
@@ -188,7 +217,7 @@ impl SessionFeatures {
         if let Some(arrival) = next_arrival {
             self.retry_guard.switch_socket(arrival.socket);
         }
-        let period_ms = rules.guard_period_ms();
+        let period_ms = self.retry_guard.period_ms(rules);
         let mut claimed_ahead = BTreeSet::new();
         move |request, arrival| {
             self.retry_guard

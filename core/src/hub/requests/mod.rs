@@ -345,6 +345,9 @@ pub fn on_batch_failed(
 /// While the socket still waits for its `Attached` record, nothing is sent and no batch starts.
 pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
+    if routes::holds_acks(ctx, key) {
+        return;
+    }
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
@@ -368,6 +371,9 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
             routes::complete_ack(&mut response, session, ctx.epoch);
             unlogged_duplicates += usize::from(response.is_duplicate_ack() && !resolved.has_record);
             ctx.stats.record_response(&response);
+            let (identity, features) = (&session.identity, &mut session.features);
+            let waker = routes::send_receipt_before(&response, identity, features, &mut outbox);
+            ctx.wakers.extend(waker);
             ctx.wakers.extend(outbox.reply(response));
         }
     }

@@ -6,7 +6,7 @@
 //! A repeated request is recognised first, so that it is answered like its original, even if the session has lost
 //! its permission since.
 //!
-//! A new check of one kind of request belongs in that kind's function, such as [`publish`]. A check that needs
+//! A new check of one kind of request belongs in that kind's function, such as [`join`]. A check that needs
 //! hub-wide state, or also applies to the application's requests, belongs in a feature's `State::admit`. That sees only
 //! the applied records, not the earlier ones of the batch.
 
@@ -14,7 +14,7 @@ use super::order;
 use crate::hub::base::refusals::RequestSummary;
 use crate::hub::features::subscriptions::backpressure::{BacklogLimit, deadlock_error};
 use crate::hub::features::{
-    fingerprints, history, retry_guard, streams, subscriptions, transactions,
+    fingerprints, group_states, history, retry_guard, streams, subscriptions, transactions,
 };
 use crate::hub::state::batch::{Batch, Refusal};
 use crate::log::{
@@ -22,7 +22,7 @@ use crate::log::{
 };
 use crate::session::{AckIdStatus, Rejection, Slot, reused_ack_id_error, rewind_refusal};
 use crate::wire::limits::MEMBER_METADATA_BYTES_MAX;
-use crate::wire::{AckError, Close, Downstream, Encoding, GroupName, Metadata, Payload, Upstream};
+use crate::wire::{AckError, Close, Downstream, Encoding, GroupName, Metadata, Upstream};
 
 /// Moves queued requests into `batch`, until it is full.
 pub fn fill(batch: &mut Batch) {
@@ -77,6 +77,7 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
         batch.report_if_refused(request, &slot);
         return Ok(slot);
     }
+    let clears_suspects = retry_guard::on_new_request(batch, request);
 
     // A request that becomes a record is matched without `..`, so that the compiler reports a new property here.
     let body = match request {
@@ -87,16 +88,24 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
             no_echo,
             ttl_seconds,
             is_latest,
-            ack_id: _,
-        } => publish(
-            batch,
-            group,
-            payload,
-            metadata,
-            *no_echo,
-            *ttl_seconds,
-            *is_latest,
-        )?,
+            ack_id,
+        } => {
+            batch.require_permission(Permission::SendToGroup, group, "send to group")?;
+            let identity = &batch.session.identity;
+            Body::Message(MessageRecord::Published(Published {
+                publisher: Some(identity.connection_id.clone()),
+                user_id: identity.user_id.clone(),
+                groups: vec![group.clone()],
+                no_echo: *no_echo,
+                ttl_seconds: *ttl_seconds,
+                payload: payload.clone(),
+                metadata: metadata.clone(),
+                client: batch.session.features.unechoed_client(*no_echo),
+                is_latest: *is_latest && batch.role.allows_second_version(batch.state),
+                has_receipt: retry_guard::receipts::is_due(batch, *ack_id),
+                clears_suspects,
+            }))
+        }
         Upstream::JoinGroup {
             group,
             rewind,
@@ -150,11 +159,11 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
             batch.check_sequence_id(*sequence_id)?;
             return Ok(Slot::Response(None));
         }
-        Upstream::GroupState { .. } => {
-            return Err(Refusal::bad_request(
-                "Group state: not offered by this gateway.",
-            ));
-        }
+        Upstream::GroupState {
+            group,
+            action,
+            ack_id: _,
+        } => group_states::requests::validate(batch, group, action)?,
         Upstream::Invalid { error, .. } => {
             let message = format!("The request is invalid: {error}.");
             return Err(Refusal::bad_request(message));
@@ -213,30 +222,6 @@ fn check_ack_id(batch: &Batch, ack: AckKey) -> Option<Slot> {
         return Some(Slot::Duplicate(ack));
     }
     None
-}
-
-fn publish(
-    batch: &Batch,
-    group: &GroupName,
-    payload: &Payload,
-    metadata: &Metadata,
-    no_echo: bool,
-    ttl_seconds: u16,
-    is_latest: bool,
-) -> Result<Body, Refusal> {
-    batch.require_permission(Permission::SendToGroup, group, "send to group")?;
-    let identity = &batch.session.identity;
-    Ok(Body::Message(MessageRecord::Published(Published {
-        publisher: Some(identity.connection_id.clone()),
-        user_id: identity.user_id.clone(),
-        groups: vec![group.clone()],
-        no_echo,
-        ttl_seconds,
-        payload: payload.clone(),
-        metadata: metadata.clone(),
-        client: batch.session.features.unechoed_client(no_echo),
-        is_latest: is_latest && batch.role.allows_second_version(batch.state),
-    })))
 }
 
 fn join(

@@ -7,6 +7,7 @@ use super::debts::{BatchCost, Debts, FanOut, Grant, MESSAGE_COST, Waits};
 use super::joins::PendingGroups;
 use super::role::Role;
 use super::session::Session;
+use super::state_index::StateIndex;
 use super::table::Groups;
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::ids::SessionKey;
@@ -34,6 +35,7 @@ pub struct Batch<'a> {
     pub session: &'a mut Session,
     /// The hub's groups that have members.
     members: &'a Groups,
+    pub state_index: &'a StateIndex,
     proposer: &'a mut Proposer,
     debts: &'a mut Debts,
     stats: &'a mut Stats,
@@ -105,7 +107,7 @@ impl<'a> Batch<'a> {
     /// Begins the session's next batch. Returns `None` if the session does not exist.
     #[inline]
     pub fn begin(ctx: &'a mut LiveContext<'_>, key: SessionKey, grant: Grant) -> Option<Self> {
-        let (session, members) = ctx.sessions.get_with_groups(key)?;
+        let (session, members, state_index) = ctx.sessions.get_with_indexes(key)?;
         let id = &session.identity.connection_id;
         let features = BatchFeatures::new(id, ctx.state, ctx.shared, ctx.proposer, ctx.config);
         Some(Self {
@@ -124,6 +126,7 @@ impl<'a> Batch<'a> {
             role: ctx.role,
             session,
             members,
+            state_index,
             proposer: ctx.proposer,
             debts: ctx.debts,
             stats: ctx.stats,

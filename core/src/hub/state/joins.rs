@@ -74,7 +74,8 @@ impl PendingGroups {
         }
     }
 
-    fn reserve(
+    /// Reserves memory for `session` until the batch is resolved. Fails if memory is short.
+    pub fn reserve(
         &mut self,
         session: &Session,
         bytes: usize,

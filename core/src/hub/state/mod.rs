@@ -15,5 +15,6 @@ pub mod handoffs;
 pub mod joins;
 pub mod role;
 pub mod session;
+pub mod state_index;
 pub mod table;
 pub mod user_limit;

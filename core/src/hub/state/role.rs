@@ -10,7 +10,7 @@ use crate::hub::features::HubState;
 use crate::hub::output::Output;
 use crate::log::{
     AppendKey, Body, BootId, ClusterRecord, FIRST_RECORD_VERSION, Offset, RECORD_VERSION,
-    SECOND_VERSION,
+    SECOND_VERSION, THIRD_VERSION,
 };
 
 /// This boot's liveness and leadership, according to the records so far.
@@ -88,6 +88,11 @@ impl Role {
     /// Returns true if this boot may propose records of [`SECOND_VERSION`].
     pub fn allows_second_version(&self, state: &HubState) -> bool {
         self.record_version(state) >= SECOND_VERSION
+    }
+
+    /// Returns true if this boot may propose records of [`THIRD_VERSION`].
+    pub fn allows_third_version(&self, state: &HubState) -> bool {
+        self.record_version(state) >= THIRD_VERSION
     }
 
     pub fn set_cluster_record_version(&mut self, version: u8) {

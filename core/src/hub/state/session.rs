@@ -294,6 +294,7 @@ impl Session {
             join_leave: self.permissions.to_checkpoint(Permission::JoinLeaveGroup),
             send: self.permissions.to_checkpoint(Permission::SendToGroup),
             subscription_roles: self.permissions.subscription_roles(),
+            state_roles: self.permissions.state_roles(),
             groups: self.groups.iter().cloned().collect(),
             member_metadata: self.groups.all_metadata(),
             is_away: self.is_away,
@@ -322,6 +323,8 @@ impl Session {
             additions: outbox.notices_of(MembershipChange::Added),
             latest,
             // The features fill in the rest.
+            receipts_confirmed: None,
+            group_states: None,
             token: Default::default(),
             unconfirmed: Vec::new(),
             invocations: Vec::new(),
@@ -389,7 +392,8 @@ impl Session {
                 stored.join_leave,
                 stored.send,
                 &stored.subscription_roles,
-            ),
+            )
+            .with_state_roles(&stored.state_roles),
             groups,
             is_away: stored.is_away,
             ack_window,
@@ -474,6 +478,7 @@ impl Session {
         MemberState {
             metadata: self.groups.metadata_in(group),
             is_away: self.is_away,
+            group_state: None,
         }
     }
 

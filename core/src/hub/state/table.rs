@@ -17,10 +17,12 @@ use indexmap::IndexMap;
 use slotmap::SlotMap;
 
 use super::session::{Phase, Session};
+use super::state_index::StateIndex;
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::holder_counts::OwnershipTracker;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::name_index::{HashKey, NameIndex};
+use crate::log::Time;
 use crate::log::{
     Audience, BootId, CHUNKS, EventSubject, MemberState, MessageRef, Offset, Opened, Ownership,
     PresenceKind, SessionCheckpoint, chunk_of,
@@ -29,7 +31,7 @@ use crate::session::{
     MemoryBudget, OutboxLimits, RequestLimits, SessionCounters, SessionTotals, SharedMessage,
     SharedOutbox,
 };
-use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
+use crate::wire::{ConnectionId, GroupName, GroupState, Metadata, UserId};
 
 /// The cost of adding or removing a group membership, in steps. The operation takes about a microsecond. A
 /// step is the unit of work by which the hub's scheduler limits how long it applies records without a
@@ -169,6 +171,7 @@ struct Indexes {
     by_chunk: BTreeMap<u16, BTreeSet<SessionKey>>,
     groups: Groups,
     by_user: BTreeMap<UserId, BTreeSet<SessionKey>>,
+    states: StateIndex,
 }
 
 impl SessionTable {
@@ -199,9 +202,13 @@ impl SessionTable {
         self.sessions.get_mut(key)
     }
 
-    /// Like `get_mut`, but also returns the groups that have members.
-    pub fn get_with_groups(&mut self, key: SessionKey) -> Option<(&mut Session, &Groups)> {
-        Some((self.sessions.get_mut(key)?, &self.indexes.groups))
+    /// Like `get_mut`, but also returns the groups that have members, and the index of group states.
+    pub fn get_with_indexes(
+        &mut self,
+        key: SessionKey,
+    ) -> Option<(&mut Session, &Groups, &StateIndex)> {
+        let Indexes { groups, states, .. } = &self.indexes;
+        Some((self.sessions.get_mut(key)?, groups, states))
     }
 
     pub fn values(&self) -> impl Iterator<Item = &Session> {
@@ -297,6 +304,10 @@ impl SessionTable {
     /// Returns the groups that have members.
     pub fn groups(&self) -> &Groups {
         &self.indexes.groups
+    }
+
+    pub fn state_index(&self) -> &StateIndex {
+        &self.indexes.states
     }
 
     /// Returns the number of messages that have been addressed to `session`, for the delivery audit. The
@@ -431,6 +442,7 @@ impl SessionTable {
                 .groups
                 .add_member(group, key, &session.outbox, &mut session.owed)
         });
+        indexes.states.set_all(session, Some(key));
         self.steps_used += INDEXING_STEPS * session.groups.len();
         key
     }
@@ -452,6 +464,7 @@ impl SessionTable {
         for group in session.groups.iter() {
             indexes.groups.remove_member(group, key, &mut session.owed);
         }
+        indexes.states.set_all(&session, None);
         self.steps_used += INDEXING_STEPS * session.groups.len();
         Some(session)
     }
@@ -483,6 +496,7 @@ impl Indexes {
                 names: BTreeSet::new(),
             },
             by_user: BTreeMap::new(),
+            states: StateIndex::default(),
         }
     }
 }
@@ -704,6 +718,23 @@ impl UncoveredSessions<'_> {
         )
     }
 
+    /// It also has the covered sessions.
+    pub fn state_index(&self) -> &StateIndex {
+        self.table.state_index()
+    }
+
+    /// Returns the sessions that have left a group in which they have a state, since `take_membership_changes`.
+    pub fn leavers_with_state(&self) -> Vec<(SessionKey, GroupName)> {
+        let members = &self.state_index().members;
+        let changes = self.table.membership_changes.iter();
+        let leaves = changes.filter(|(_, _, kind, _)| *kind == PresenceKind::Left);
+        let with_state = leaves.filter_map(|(subject, group, ..)| {
+            let key = members.of(group).get(&subject.identity.connection_id)?;
+            Some((*key, group.clone()))
+        });
+        with_state.collect()
+    }
+
     /// Counts work on a feature's own data, which the table does not see.
     pub fn add_steps(&mut self, steps: usize) {
         self.table.steps_used += steps;
@@ -789,6 +820,40 @@ impl SessionMut<'_> {
             );
             self.note_change(group, PresenceKind::Left);
         }
+    }
+
+    /// Replaces or clears the session's state in a group. Returns the time of that change, which is not before `now`, or `None`
+    /// if there was no state to clear.
+    pub fn set_group_state(
+        &mut self,
+        group: &GroupName,
+        state: Option<GroupState>,
+        now: Time,
+    ) -> Option<Time> {
+        let session = &mut self.table.sessions[self.key];
+        let states = session.features.states_in_groups_mut();
+        if state.is_none() && !states.own().contains_key(group) {
+            return None;
+        }
+        let key = state.is_some().then_some(self.key);
+        let time = states.next_time(now);
+        states.set_updated_at(time);
+        states.set(group, state.map(|state| (state, time)));
+        let members = &mut self.table.indexes.states.members;
+        members.set(group, &session.identity.connection_id, key);
+        session.charge_state();
+        Some(time)
+    }
+
+    /// Begins or ends the session's subscription to a group's states.
+    pub fn set_state_subscribed(&mut self, group: &GroupName, is_subscribed: bool) {
+        let session = &mut self.table.sessions[self.key];
+        let states = session.features.states_in_groups_mut();
+        states.set_subscribed(group, is_subscribed);
+        let key = is_subscribed.then_some(self.key);
+        let subscribers = &mut self.table.indexes.states.subscribers;
+        subscribers.set(group, &session.identity.connection_id, key);
+        session.charge_state();
     }
 
     fn note_change(&mut self, group: &GroupName, kind: PresenceKind) {

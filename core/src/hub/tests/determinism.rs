@@ -737,6 +737,9 @@ fn model_fold(log: &Log) -> Outcome {
             Body::Command(CommandRecord::TokensRevoked { .. }) => {
                 unreachable!("the random logs have no tokens")
             }
+            Body::Session(SessionRecord::GroupState { .. }) | Body::GroupStatesSent(_) => {
+                unreachable!("group states have a random test of their own")
+            }
             Body::NotificationsSent(_) => unreachable!("the random logs have no presence"),
             Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
                 for id in connection_ids {

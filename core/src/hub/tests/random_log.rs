@@ -362,7 +362,7 @@ impl LogWriter {
                             connection_id: id(name),
                             user_id: n.is_multiple_of(2).then(|| UserId::new(USER)),
                             subprotocol: *subprotocol,
-                            custom_subprotocol: n.is_multiple_of(5).then(|| "chat".to_owned()),
+                            custom_subprotocol: n.is_multiple_of(5).then(|| "chat".into()),
                             address: None,
                             is_hidden: false,
                         },
@@ -409,6 +409,8 @@ impl LogWriter {
                     metadata: Metadata::default(),
                     client: None,
                     is_latest: *is_latest && publisher.is_some(),
+                    has_receipt: false,
+                    clears_suspects: false,
                 })),
             ),
             Step::ChangePermission(name, allow) => {
@@ -687,6 +689,8 @@ impl LogWriter {
                     metadata: sent.metadata,
                     client: None,
                     is_latest: false,
+                    has_receipt: false,
+                    clears_suspects: false,
                 }))
             }
             ExactlyOnceStep::Transaction {

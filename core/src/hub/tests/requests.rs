@@ -69,7 +69,7 @@ fn r4_a_refused_request_is_not_appended_and_changes_nothing() {
 }
 
 #[test]
-fn unsupported_requests_get_an_error_and_do_not_end_the_session() {
+fn useless_requests_get_an_error_and_do_not_end_the_session() {
     let mut world = World::new();
     let alice = world.open("alice");
     let cancel = Upstream::CancelInvocation {
@@ -77,6 +77,7 @@ fn unsupported_requests_get_an_error_and_do_not_end_the_session() {
     };
     let state = Upstream::GroupState {
         group: group("g"),
+        action: crate::wire::GroupStateAction::SetInvalid,
         ack_id: Some(2),
     };
     world.send(&alice, [state, cancel, Upstream::Ping]);

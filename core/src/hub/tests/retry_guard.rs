@@ -547,7 +547,7 @@ fn restarts_without_a_resume_do_not_let_the_list_grow() {
     let count = UNCONFIRMED_MAX as u64;
     for restart in 0..3 {
         (0..count).for_each(|n| guard.insert(Offset(restart * count + n), ack));
-        guard = RetryGuard::restore(guard.to_checkpoint());
+        guard = RetryGuard::restore(guard.to_checkpoint(), None);
     }
     let list = guard.to_checkpoint();
     assert_eq!(
@@ -562,7 +562,7 @@ fn a_damaged_offset_does_not_overflow() {
         ack_id: 1,
         fingerprint: Fingerprint::of(&Upstream::Ping),
     };
-    let guard = RetryGuard::restore(vec![(Offset(u64::MAX), ack)]);
+    let guard = RetryGuard::restore(vec![(Offset(u64::MAX), ack)], None);
     assert_eq!(
         guard.confirmed_by(
             Ping {

@@ -56,6 +56,9 @@ pub fn record_summary(record: &Record) -> String {
         Body::Command(CommandRecord::StreamsCancelled { id, .. }) => format!("cancelled {id}"),
         Body::Command(CommandRecord::TokensRevoked { .. }) => "tokens revoked".to_owned(),
         Body::Command(CommandRecord::Refused(refusal)) => format!("refused {refusal:?}"),
+        Body::Session(SessionRecord::GroupState { .. }) | Body::GroupStatesSent(_) => {
+            record.body.info().name.to_owned()
+        }
         Body::Configured(_) => "configured".to_owned(),
         Body::History(HistoryRecord::LogStart(start)) => format!("log start {}", start.0),
         Body::Producer(_) => "producer".to_owned(),

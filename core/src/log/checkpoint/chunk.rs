@@ -9,9 +9,9 @@ use super::{
 };
 use crate::cbor;
 use crate::log::{
-    AckKey, ClientKey, Disconnected, EndReason, EndedStream, EventId, HandlerState,
-    LatestPublisher, Offset, Ownership, PresenceNotification, ProducerEpoch, SECOND_VERSION,
-    SessionIdentity,
+    AckKey, ClientKey, Disconnected, EndReason, EndedStream, EventId, GroupStatesCheckpoint,
+    HandlerState, LatestPublisher, Offset, Ownership, PresenceNotification, ProducerEpoch,
+    SECOND_VERSION, SessionIdentity, THIRD_VERSION,
 };
 use crate::wire::{AckId, GroupName, Metadata, SequenceId};
 
@@ -37,6 +37,9 @@ pub struct ChunkCheckpoint {
     /// The tombstones of the chunk's ended sessions, oldest first.
     #[cbor(n(5), skip_if = "Vec::is_empty")]
     pub tombstones: Vec<TombstoneCheckpoint>,
+    /// The unsent notifications of group state, in the same order as `presence_messages`. Since version 3.
+    #[cbor(n(6), skip_if = "Vec::is_empty")]
+    pub state_notifications: Vec<PresenceNotification>,
 }
 
 /// The stored state of a session.
@@ -150,6 +153,16 @@ pub struct SessionCheckpoint {
     /// Like `removals`, for the additions to groups. They stand apart, or an older build would take them for removals.
     #[cbor(n(32), skip_if = "cbor::is_empty")]
     pub additions: Vec<MembershipNotice>,
+    /// Set if the session's `unconfirmed` requests have receipts: the offset up to which pongs have confirmed earlier ones.
+    /// Since version 3.
+    #[n(33)]
+    pub receipts_confirmed: Option<Offset>,
+    /// The roles that permit the session to set or get group states.
+    #[cbor(n(34), skip_if = "cbor::is_empty")]
+    pub state_roles: Vec<String>,
+    /// Set once the session has used group state. Since version 3.
+    #[n(35)]
+    pub group_states: Option<GroupStatesCheckpoint>,
 }
 
 /// Marks a waiting message that was published with `latest`.
@@ -286,6 +299,12 @@ pub struct SequenceIdGenerator {
 impl ChunkCheckpoint {
     /// Encodes the chunk.
     pub fn encode(&self) -> Bytes {
+        let needs_third = |session: &SessionCheckpoint| {
+            session.receipts_confirmed.is_some() || session.group_states.is_some()
+        };
+        if self.sessions.iter().any(needs_third) || !self.state_notifications.is_empty() {
+            return encode_part_as(THIRD_VERSION, self);
+        }
         let needs_second =
             |session: &SessionCheckpoint| session.identity.is_hidden || !session.latest.is_empty();
         if self.sessions.iter().any(needs_second) {

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use minicbor::bytes::ByteSlice;
 use minicbor::{Decode, Encode};
 
-use super::{CheckpointError, decode_part, encode_part};
-use crate::log::Time;
+use super::{CheckpointError, decode_part, encode_part, encode_part_as};
+use crate::log::{THIRD_VERSION, Time};
 use crate::wire::Message;
 
 /// A stored copy of a message that a session still needs, such as an unacknowledged one.
@@ -25,7 +25,11 @@ impl MessageCheckpoint {
     pub fn encode(&self) -> Bytes {
         let mut rest = self.clone();
         let payload = std::mem::take(&mut rest.message.payload.bytes);
-        encode_part(&(rest, <&ByteSlice>::from(&payload[..])))
+        let part = (rest, <&ByteSlice>::from(&payload[..]));
+        if self.message.is_group_states() {
+            return encode_part_as(THIRD_VERSION, &part);
+        }
+        encode_part(&part)
     }
 
     /// Decodes a message. The payload shares its buffer with `bytes`.

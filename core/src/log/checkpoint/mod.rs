@@ -26,6 +26,7 @@
 mod audit;
 mod chunk;
 mod definitions;
+mod group_states;
 mod history;
 mod hub;
 mod message;
@@ -46,6 +47,7 @@ pub use chunk::{
     SessionCheckpoint, StoredLatest, StoredRun,
 };
 pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
+pub use group_states::GroupStatesCheckpoint;
 pub use history::{
     ForgottenGroupsCheckpoint, HashList, HistoryCheckpoint, HistoryItem, HistoryMessage, Mark,
     PartialSendsCheckpoint, decode_history_page, encode_history_page,
@@ -80,7 +82,7 @@ use crate::wire::ConnectionId;
 use crate::wire::limits::STREAM_RECORD_PARTS_MAX;
 
 /// The highest version of the checkpoint parts that this build reads and writes.
-pub const CHECKPOINT_VERSION: u8 = 2;
+pub const CHECKPOINT_VERSION: u8 = 3;
 
 /// The version of the checkpoint parts that every build reads.
 const FIRST_CHECKPOINT_VERSION: u8 = 1;

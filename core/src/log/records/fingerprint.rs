@@ -24,7 +24,7 @@
 //! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
 //! Metadata is the number of entries, then the key and value strings of each, sorted by key. "Has X"
 //! is a flag that says whether the request has the optional field X. The "others" are pings, sequence acks,
-//! cancellations of invocations, a stream's requests after its start, invalid requests, and `Upstream::GroupState`.
+//! cancellations of invocations, a stream's requests after its start, and invalid requests.
 
 use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
@@ -33,8 +33,8 @@ use super::hash::strong_hash;
 use super::{Audience, Body, MESSAGE_ID_KEY, ProducerEpoch, Publisher, RequestDigest, Selection};
 use crate::log::MessageRecord;
 use crate::wire::{
-    GroupName, Metadata, Payload, PayloadKind, SequenceId, Settle, StreamAction, StreamId,
-    StreamOptions, TransactionMessage, Upstream,
+    GroupName, GroupStateAction, Metadata, Payload, PayloadKind, SequenceId, Settle, StreamAction,
+    StreamId, StreamOptions, TransactionMessage, Upstream,
 };
 
 /// An XXH3-64 hash of all fields that affect the execution of a request. The kinds of request whose
@@ -143,8 +143,16 @@ impl Fingerprint {
                 ack_id: _,
             } => head.stream_start(stream_id, options).finish(&[]),
             Upstream::Stream { .. } => head.tag(6).finish(&[]),
-            Upstream::GroupState { group, ack_id: _ } => {
-                head.tag(7).text(group.as_str()).finish(&[])
+            Upstream::GroupState {
+                group,
+                action,
+                ack_id: _,
+            } => {
+                head.tag(7).text(group.as_str()).text(action.name());
+                if let GroupStateAction::Set(Some(state)) = action {
+                    head.text(state.as_json());
+                }
+                head.finish(&[])
             }
         }
     }

@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 
 use super::hash::strong_hash;
 use crate::cbor;
-use crate::wire::{ConnectionId, Subprotocol, UserId};
+use crate::wire::{ConnectionId, Downstream, ReconnectionToken, Subprotocol, UserId};
 
 /// The attributes of a session that never change. Used in records, checkpoints and events.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -23,7 +23,7 @@ pub struct SessionIdentity {
     /// The name of the negotiated subprotocol, if it is one that the gateway does not implement. The client
     /// is then treated as a raw client.
     #[n(3)]
-    pub custom_subprotocol: Option<String>,
+    pub custom_subprotocol: Option<Box<str>>,
     /// The address that the session was opened from, if it has no user.
     #[n(4)]
     pub address: Option<AddressTag>,
@@ -36,6 +36,18 @@ pub struct SessionIdentity {
 impl SessionIdentity {
     /// The role that keeps a session out of presence.
     pub const HIDDEN_ROLE: &str = "oncewire.hidden";
+
+    /// Returns a further `connected` frame for the session, which gives its client `token`.
+    pub fn connected_again(&self, token: ReconnectionToken) -> Downstream {
+        Downstream::Connected {
+            connection_id: self.connection_id.clone(),
+            user_id: self.user_id.clone(),
+            reconnection_token: Some(token),
+            position: None,
+            message_bytes_max: None,
+            groups: None,
+        }
+    }
 }
 
 /// A keyed hash of a client's network address. It shows who shares an address, so it must never be sent to a client or

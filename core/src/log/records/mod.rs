@@ -16,6 +16,7 @@ mod backlog;
 mod cluster;
 mod command;
 mod fingerprint;
+mod group_states;
 mod hash;
 mod history;
 mod idempotency_key;
@@ -52,6 +53,7 @@ pub use cluster::{
 };
 pub use command::CommandRecord;
 pub use fingerprint::{Fingerprint, IdentifiedMessage};
+pub use group_states::{GroupStateChange, GroupStatesMessage, GroupStatesSent};
 pub(crate) use hash::strong_hash;
 pub use history::HistoryRecord;
 pub use idempotency_key::{CommandRefusal, IdempotencyKey, RequestDigest, RequestParts};
@@ -101,8 +103,10 @@ use size::Size;
 
 /// The version of records and checkpoints that added `Upgraded`, `HistoryCut`, `DeadLetters`, `is_latest` and `is_hidden`.
 pub const SECOND_VERSION: u8 = 2;
+/// The version that added receipts for Azure's SDKs, and group state.
+pub const THIRD_VERSION: u8 = 3;
 /// The highest version of the records that this build reads and writes.
-pub const RECORD_VERSION: u8 = 2;
+pub const RECORD_VERSION: u8 = 3;
 
 /// The record version that every build reads.
 pub const FIRST_RECORD_VERSION: u8 = 1;
@@ -154,6 +158,16 @@ impl Record {
 
     /// Returns the lowest version that can express the record.
     fn version(&self) -> u8 {
+        let needs_third = match &self.body {
+            Body::Message(MessageRecord::Published(published)) => {
+                published.has_receipt || published.clears_suspects
+            }
+            Body::Session(record) => matches!(record, SessionRecord::GroupState { .. }),
+            body => matches!(body, Body::GroupStatesSent(_)),
+        };
+        if needs_third {
+            return THIRD_VERSION;
+        }
         let needs_second = match &self.body {
             Body::Session(SessionRecord::Opened(opened)) => opened.identity.is_hidden,
             Body::Message(MessageRecord::Published(published)) => published.is_latest,
@@ -168,6 +182,7 @@ impl Record {
             | Body::Ack(_)
             | Body::Subscription(_)
             | Body::NotificationsSent(_)
+            | Body::GroupStatesSent(_)
             | Body::Configured(_)
             | Body::Producer(_) => false,
         };
@@ -251,6 +266,9 @@ pub enum Body {
     /// number.
     #[n(10)]
     Producer(#[n(0)] Producer),
+    /// The leader delivers snapshots and updates of group states. Since version 3.
+    #[n(11)]
+    GroupStatesSent(#[n(0)] GroupStatesSent),
 }
 
 /// The properties of a record that code outside the fold needs. See [`Body::info`].
@@ -342,6 +360,7 @@ impl Body {
             Self::History(record) => record.info(),
             Self::Subscription(record) => record.info(),
             Self::NotificationsSent(record) => record.info(),
+            Self::GroupStatesSent(record) => record.info(),
             Self::Configured(record) => record.info(),
             Self::Producer(record) => record.info(),
         }
@@ -398,7 +417,12 @@ impl Body {
     /// the records of a session that opens after an `Emptied` record always name that one (R17).
     pub fn is_from_session(&self) -> bool {
         match self {
-            Self::Session(SessionRecord::Joined { .. } | SessionRecord::Left { .. }) => true,
+            Self::Session(
+                SessionRecord::Joined { .. }
+                | SessionRecord::Left { .. }
+                | SessionRecord::GroupState { .. },
+            )
+            | Self::GroupStatesSent(_) => true,
             Self::Session(_) | Self::Cluster(_) => false,
             Self::NotificationsSent(sent) => !sent.removed_for_watchers.is_empty(),
             Self::Message(_)
@@ -443,6 +467,7 @@ impl Body {
             Self::History(record) => record.size(),
             Self::Subscription(record) => record.size(),
             Self::NotificationsSent(record) => record.size(),
+            Self::GroupStatesSent(record) => record.size(),
             Self::Configured(record) => record.size(),
             Self::Producer(_) => Size::default(),
         }

@@ -10,7 +10,9 @@ use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use super::{BodyInfo, EventId, EventSubject, ReserveClass};
 use crate::cbor;
 use crate::log::{Offset, Time};
-use crate::wire::{ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender};
+use crate::wire::{
+    ConnectionId, GroupName, GroupState, Message, Metadata, Payload, PayloadKind, Sender,
+};
 
 /// Identifies a presence notification among those with the same destination. A session's keys sort in the
 /// order in which its notifications were made.
@@ -81,6 +83,9 @@ pub struct MemberState {
     /// True if the session is away.
     #[n(1)]
     pub is_away: bool,
+    /// In a notification of group state, and only there, the member's new state. Since version 3.
+    #[n(2)]
+    pub group_state: Option<GroupState>,
 }
 
 /// A presence notification that has yet to be sent.

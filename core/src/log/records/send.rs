@@ -54,6 +54,12 @@ pub struct Published {
     /// session that receives it. Since version 2.
     #[cbor(n(8), skip_if = "cbor::is_false")]
     pub is_latest: bool,
+    /// If true, a receipt precedes the ack, and the retry guard tracks the publish. Since version 3.
+    #[cbor(n(9), skip_if = "cbor::is_false")]
+    pub has_receipt: bool,
+    /// If true, the client has gone on to a new message, so the retry guard forgets its earlier ones. Since version 3.
+    #[cbor(n(10), skip_if = "cbor::is_false")]
+    pub clears_suspects: bool,
 }
 
 impl Published {

@@ -5,7 +5,8 @@ use minicbor::{Decode, Encode};
 use super::ReserveClass::{Essential, Ordinary, Worker};
 use super::size::Size;
 use super::{
-    BodyInfo, ClientKey, HandlerState, ReserveClass, RewindPlan, SessionIdentity, SessionToken,
+    BodyInfo, ClientKey, GroupStateChange, HandlerState, ReserveClass, RewindPlan, SessionIdentity,
+    SessionToken,
 };
 use crate::cbor;
 use crate::log::Offset;
@@ -108,6 +109,19 @@ pub enum SessionRecord {
         #[n(2)]
         attach_offset: Offset,
     },
+    /// A session sets its state in a group, or subscribes to the group's states, or unsubscribes. Since version 3.
+    #[n(7)]
+    GroupState {
+        /// The session.
+        #[n(0)]
+        connection_id: ConnectionId,
+        /// The group.
+        #[n(1)]
+        group: GroupName,
+        /// What the session does.
+        #[n(2)]
+        change: GroupStateChange,
+    },
 }
 
 impl SessionRecord {
@@ -130,6 +144,9 @@ impl SessionRecord {
             }
             Self::Ended { connection_id, .. } => {
                 BodyInfo::new("sessions ended", Essential).of(connection_id)
+            }
+            Self::GroupState { connection_id, .. } => {
+                BodyInfo::new("group states", Ordinary).of(connection_id)
             }
             Self::Away { connection_id, .. } => {
                 BodyInfo::new("sessions away or back", Ordinary).of(connection_id)
@@ -173,6 +190,13 @@ impl SessionRecord {
                 ..
             } => Size::of(connection_id.as_str())
                 .add_text(close_reason.as_deref().unwrap_or_default()),
+            Self::GroupState {
+                connection_id,
+                group,
+                change,
+            } => Size::of(connection_id.as_str())
+                .add_text(group.as_str())
+                .add_field(change.state_bytes()),
             Self::Away { connection_id, .. } => Size::of(connection_id.as_str()),
         }
     }

@@ -204,7 +204,7 @@ impl EventSubject {
         } = &self.identity;
         connection_id.as_str().len()
             + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
-            + custom_subprotocol.as_ref().map_or(0, String::len)
+            + custom_subprotocol.as_deref().map_or(0, str::len)
             + self.state.as_ref().map_or(0, |state| state.0.len())
     }
 }

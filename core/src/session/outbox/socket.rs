@@ -46,7 +46,7 @@ pub(super) enum Stage {
     Resumed,
     /// It has opened the session.
     Opened,
-    /// It was sent a message that has since left the outbox.
+    /// It was sent a message that has since left the outbox, or a further `Connected`.
     Delivered,
 }
 
@@ -314,6 +314,14 @@ impl Outbox {
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
         let place = self.socket.replies.place_last(self.delivery_count);
         self.insert_reply(place, ReplyContent::Message(message))
+    }
+
+    /// Like `reply`, for a further `Connected`, which `is_unannounced` must not take for the first.
+    pub fn reply_with_token(&mut self, connected: Downstream) -> Option<Waker> {
+        if self.socket.stage == Stage::Opened {
+            self.socket.stage = Stage::Delivered;
+        }
+        self.reply(connected)
     }
 
     /// Like `reply`, but ahead of all messages and replies that have not been handed to the writer, except `Renewed`.

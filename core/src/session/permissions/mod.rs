@@ -10,6 +10,7 @@
 //! A permission entry is a group whose permission differs from what the roles for all groups and the patterns say,
 //! because of a role for that group or because of a change. The number of entries is limited.
 
+mod group_states;
 mod pattern;
 mod subscriptions;
 
@@ -19,6 +20,8 @@ use super::group_name_bytes;
 use crate::log::{AccessListCheckpoint, OpenStreamsById, PRESENCE_SUFFIX, Permission};
 use crate::wire::limits::{GROUP_NAME_UTF16_MAX, PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
 use crate::wire::{GroupName, StreamAction, SubscriptionName, Upstream, allocation_bytes};
+use group_states::StateAccess;
+pub use group_states::StatePermission;
 pub use pattern::GroupPattern;
 use pattern::any_matches;
 use subscriptions::SubscriptionAccess;
@@ -39,6 +42,8 @@ pub struct Permissions {
     send: AccessList,
     /// `None` if no role gives access to a subscription. Boxed, because that is the case for most sessions.
     subscriptions: Option<Box<SubscriptionAccess>>,
+    /// Likewise for group state.
+    group_states: Option<Box<StateAccess>>,
 }
 
 /// The roles and entries that decide for which groups a session has one permission.
@@ -112,6 +117,7 @@ impl Permissions {
         };
         let mut sorted: Vec<&str> = roles.iter().map(String::as_str).collect();
         sorted.sort_unstable();
+        permissions.group_states = StateAccess::from_roles(sorted.iter().copied());
         for role in sorted {
             let Some(name) = role.strip_prefix("webpubsub.") else {
                 continue;
@@ -142,9 +148,10 @@ impl Permissions {
             join_leave,
             send,
             subscriptions,
+            group_states,
         } = Self::from_roles(&[role.to_owned()]);
         let grants = |access: &AccessList| access.allows_all || access.group_access.is_some();
-        grants(&join_leave) || grants(&send) || subscriptions.is_some()
+        grants(&join_leave) || grants(&send) || subscriptions.is_some() || group_states.is_some()
     }
 
     /// Returns the text for a request that lacks `permission` for `group`. It names the narrowest role that
@@ -203,6 +210,7 @@ impl Permissions {
             names.revoked.extend(access.denied.iter().map(for_group));
         }
         names.roles.extend(self.subscription_roles());
+        names.roles.extend(self.state_roles());
         names
     }
 
@@ -221,6 +229,27 @@ impl Permissions {
             .is_some_and(|access| access.allows(name))
     }
 
+    /// Returns the roles for group state, for a checkpoint.
+    pub fn state_roles(&self) -> Vec<String> {
+        let access = self.group_states.as_deref();
+        access.map(StateAccess::to_roles).unwrap_or_default()
+    }
+
+    /// Returns the permissions with the `state_roles` of a checkpoint.
+    #[must_use]
+    pub fn with_state_roles(self, roles: &[String]) -> Self {
+        Self {
+            group_states: StateAccess::from_roles(roles.iter().map(String::as_str)),
+            ..self
+        }
+    }
+
+    /// Returns true if the session has `permission` for the states of `group`.
+    pub fn allows_state(&self, permission: StatePermission, group: &GroupName) -> bool {
+        let access = self.group_states.as_ref();
+        access.is_some_and(|access| access.allows(permission, group))
+    }
+
     /// Restores the permissions from a checkpoint. Invalid patterns are ignored.
     pub fn restore(
         join_leave: AccessListCheckpoint,
@@ -231,6 +260,7 @@ impl Permissions {
             join_leave: AccessList::restore(join_leave),
             send: AccessList::restore(send),
             subscriptions: SubscriptionAccess::from_roles(subscription_roles).map(Box::new),
+            group_states: None,
         }
     }
 
@@ -279,6 +309,10 @@ impl Permissions {
                 self.join_cost(group)
             }
             Upstream::SendToGroup { group, .. } => send_cost(group),
+            Upstream::GroupState { group, .. } => {
+                let access = self.group_states.as_ref();
+                access.map_or(0, |access| access.match_cost(group))
+            }
             Upstream::Stream {
                 action: StreamAction::Start(options),
                 ..
@@ -338,7 +372,9 @@ impl Permissions {
             .subscriptions
             .as_deref()
             .map_or(0, SubscriptionAccess::memory_bytes);
-        self.join_leave.memory_bytes() + self.send.memory_bytes() + subscription_bytes
+        let state_access = self.group_states.as_deref();
+        let state_bytes = state_access.map_or(0, StateAccess::memory_bytes);
+        self.join_leave.memory_bytes() + self.send.memory_bytes() + subscription_bytes + state_bytes
     }
 
     fn access(&self, permission: Permission) -> &AccessList {

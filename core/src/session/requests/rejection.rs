@@ -98,7 +98,7 @@ impl Rejection {
             ),
             Self::RoleLost => (
                 ErrorName::Forbidden,
-                "The client's new access token does not allow joining this group.",
+                "The client's new access token does not allow this request for the group.",
             ),
             Self::StreamOutOfStep => (ErrorName::StreamNotFound, "The stream has ended."),
             Self::NoMemory => (

@@ -9,16 +9,16 @@ use bytes::Bytes;
 use super::data_type;
 use super::object::{Object, Property, unescape, unescape_lossy};
 use crate::wire::limits::{
-    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT,
+    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, GROUP_STATE_BYTES_MAX, STREAM_IDLE_MS_DEFAULT,
     TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX, TTL_SECONDS_MAX,
 };
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName,
-    GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
-    PayloadKind, PositionFields, ReconnectionToken, RequestKind, Sender, ServerMessage, Settle,
-    StreamAction, StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone,
-    TransactionMessage, Upstream, UserId,
+    GroupName, GroupStateAction, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder,
+    Outcome, Payload, PayloadKind, PositionFields, ReconnectionToken, RequestKind, Sender,
+    ServerMessage, Settle, StreamAction, StreamError, StreamId, StreamLease, StreamOptions,
+    StreamPart, Tombstone, TransactionMessage, Upstream, UserId,
 };
 
 /// Decodes a message from a client.
@@ -88,9 +88,27 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         }
         RequestKind::GroupState => Ok(Upstream::GroupState {
             group: group(&object)?,
+            action: group_state_action(&kind, &object),
             ack_id: ack_id(&object)?,
         }),
     }
+}
+
+/// Returns what a request of group state with the type `kind` asks for.
+fn group_state_action(kind: &str, object: &Object<'_>) -> GroupStateAction {
+    for action in [GroupStateAction::Subscribe, GroupStateAction::Unsubscribe] {
+        if kind.eq_ignore_ascii_case(action.name()) {
+            return action;
+        }
+    }
+    let Some(text) = object.non_null_text(Property::State) else {
+        return GroupStateAction::Set(None);
+    };
+    // Escapes and white space don't make a valid state this long, so it need not be parsed.
+    if text.len() > 32 * GROUP_STATE_BYTES_MAX {
+        return GroupStateAction::SetInvalid;
+    }
+    serde_json::from_str(text).map_or(GroupStateAction::SetInvalid, GroupStateAction::set)
 }
 
 /// Returns the kind and the ack id of a request, whatever its other properties are.

@@ -10,6 +10,7 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 
 use super::data_type;
+use crate::wire::group_state::items_of;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
     AckError, AckId, Delivery, Downstream, EventName, GroupName, Message, Metadata, Opcode,
@@ -88,6 +89,16 @@ trait Properties {
 
 impl Properties for Message {
     fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        if let Some((group, is_snapshot)) = self.group_states() {
+            let kind = if is_snapshot {
+                "groupStateSnapshot"
+            } else {
+                "groupStateUpdate"
+            };
+            object.serialize_entry("type", kind)?;
+            object.serialize_entry("group", group.as_str())?;
+            return object.serialize_entry("items", &items_of(&self.payload.bytes));
+        }
         object.serialize_entry("type", "message")?;
         match &self.sender {
             Sender::Group { group, user_id } => {
@@ -325,8 +336,13 @@ impl Properties for Upstream {
                 action,
                 ack_id,
             } => stream_request(object, stream_id, action, *ack_id),
-            Self::GroupState { group, ack_id } => {
-                group_request(object, "subscribeGroupState", group, *ack_id)
+            Self::GroupState {
+                group,
+                action,
+                ack_id,
+            } => {
+                group_request(object, action.name(), group, *ack_id)?;
+                optional(object, "state", action.entries())
             }
             Self::Invalid { ack_id, .. } => {
                 object.serialize_entry("type", "sendToGroup")?;

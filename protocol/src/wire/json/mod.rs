@@ -8,6 +8,7 @@ mod document;
 mod encode;
 mod object;
 mod scanner;
+mod sdk;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ pub(super) use decode::{decode_downstream, decode_upstream, identify};
 pub(super) use document::is_payload;
 pub use encode::encode_rest_message;
 pub(super) use encode::{encode_downstream, encode_message, encode_upstream, write_success_ack};
+pub use sdk::is_written_like_an_sdk;
 
 use super::PayloadKind;
 

@@ -73,6 +73,7 @@ properties! {
     MessageBytesMax = "messageBytesMax",
     Messages = "messages",
     Metadata = "metadata",
+    State = "state",
     Name = "name",
     Named = "named",
     NoEcho = "noEcho",

@@ -16,10 +16,10 @@ use crate::wire::limits::{
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName,
-    GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
-    PayloadKind, PositionFields, ReconnectionToken, RequestKind, Sender, ServerMessage, Settle,
-    StreamAction, StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone,
-    TransactionMessage, Upstream, UserId, json,
+    GroupName, GroupStateAction, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder,
+    Outcome, Payload, PayloadKind, PositionFields, ReconnectionToken, RequestKind, Sender,
+    ServerMessage, Settle, StreamAction, StreamError, StreamId, StreamLease, StreamOptions,
+    StreamPart, Tombstone, TransactionMessage, Upstream, UserId, json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
@@ -159,15 +159,34 @@ fn to_upstream(
             });
             stream_request(end.stream_id, StreamAction::End(error.map(Box::new)), None)
         }
-        Request::SetGroupState(schema::SetGroupState { group, ack_id, .. })
-        | Request::SubscribeGroupState(schema::SubscribeGroupState { group, ack_id })
-        | Request::UnsubscribeGroupState(schema::UnsubscribeGroupState { group, ack_id }) => {
-            Ok(Upstream::GroupState {
-                group: group_name(&group)?,
-                ack_id,
-            })
+        Request::SetGroupState(set) => {
+            let action = match set.state {
+                Some(state) => GroupStateAction::set(state.entries),
+                None => GroupStateAction::Set(None),
+            };
+            group_state_request(&set.group, action, set.ack_id)
         }
+        Request::SubscribeGroupState(request) => {
+            group_state_request(&request.group, GroupStateAction::Subscribe, request.ack_id)
+        }
+        Request::UnsubscribeGroupState(request) => group_state_request(
+            &request.group,
+            GroupStateAction::Unsubscribe,
+            request.ack_id,
+        ),
     }
+}
+
+fn group_state_request(
+    group: &str,
+    action: GroupStateAction,
+    ack_id: Option<AckId>,
+) -> Result<Upstream, DecodeError> {
+    Ok(Upstream::GroupState {
+        group: group_name(group)?,
+        action,
+        ack_id,
+    })
 }
 
 fn user_event(frame: &Bytes, event: schema::Event) -> Result<Upstream, DecodeError> {

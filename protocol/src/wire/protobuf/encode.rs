@@ -8,16 +8,21 @@ use prost::Message as _;
 use super::generated::upstream_message::Message as Request;
 use super::generated::{self as schema, downstream_message, message_data, system_message};
 use super::is_any;
+use crate::wire::group_state::items_of;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, ConnectionId, Delivery, Downstream, EventName, GroupName, Message, Metadata,
-    Outcome, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, SequenceId, Settle,
-    SharedBody, StreamAction, StreamId, StreamPart, Tombstone, TransactionMessage, Upstream,
-    UserId,
+    AckError, AckId, ConnectionId, Delivery, Downstream, EventName, GroupName, GroupStateAction,
+    Message, Metadata, Outcome, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender,
+    SequenceId, Settle, SharedBody, StreamAction, StreamId, StreamPart, Tombstone,
+    TransactionMessage, Upstream, UserId,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id.
 pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
+    if let Some((group, is_snapshot)) = message.group_states() {
+        let items = group_state_items(group.to_string(), &message.payload.bytes);
+        return SharedBody::protobuf_group_states(items.encode_to_vec().into(), is_snapshot);
+    }
     let (from, group, user_id) = match &message.sender {
         Sender::Group { group, user_id } => ("group", Some(group.to_string()), user_id.as_ref()),
         Sender::Server => ("server", None, None),
@@ -142,6 +147,43 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     .into()
 }
 
+fn group_state_items(group: String, payload: &[u8]) -> schema::GroupStateItems {
+    let items = items_of(payload)
+        .into_iter()
+        .map(|item| schema::GroupStateItem {
+            connection_id: item.connection_id,
+            user_id: item.user_id,
+            state: item.state.map(|entries| schema::GroupState { entries }),
+            updated_at: item.updated_at,
+        });
+    schema::GroupStateItems {
+        group,
+        items: items.collect(),
+        sequence_id: None,
+    }
+}
+
+fn group_state_request(group: String, action: &GroupStateAction, ack_id: Option<AckId>) -> Request {
+    match action {
+        GroupStateAction::Set(_) | GroupStateAction::SetInvalid => {
+            let state = action
+                .entries()
+                .map(|entries| schema::GroupState { entries });
+            Request::SetGroupState(schema::SetGroupState {
+                group,
+                ack_id,
+                state,
+            })
+        }
+        GroupStateAction::Subscribe => {
+            Request::SubscribeGroupState(schema::SubscribeGroupState { group, ack_id })
+        }
+        GroupStateAction::Unsubscribe => {
+            Request::UnsubscribeGroupState(schema::UnsubscribeGroupState { group, ack_id })
+        }
+    }
+}
+
 fn system(message: system_message::Message) -> downstream_message::Message {
     downstream_message::Message::System(schema::SystemMessage {
         message: Some(message),
@@ -213,8 +255,6 @@ fn ack(ack_id: AckId, cause: Option<&AckError>, fields: Option<&PositionFields>)
 }
 
 /// Encodes a message as a client sends it.
-///
-/// `Upstream::GroupState` represents several unsupported request types, and becomes `SubscribeGroupState`.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     let message = Some(to_request(message));
     schema::UpstreamMessage { message }.encode_to_vec().into()
@@ -309,12 +349,11 @@ fn to_request(message: &Upstream) -> Request {
             action,
             ack_id,
         } => stream_request(stream_id, action, *ack_id),
-        Upstream::GroupState { group, ack_id } => {
-            Request::SubscribeGroupState(schema::SubscribeGroupState {
-                group: group.to_string(),
-                ack_id: *ack_id,
-            })
-        }
+        Upstream::GroupState {
+            group,
+            action,
+            ack_id,
+        } => group_state_request(group.to_string(), action, *ack_id),
         Upstream::Invalid { ack_id, .. } => Request::SendToGroup(schema::SendToGroup {
             ack_id: *ack_id,
             ..schema::SendToGroup::default()

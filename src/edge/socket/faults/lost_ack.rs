@@ -10,6 +10,7 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
+use oncewire_core::hub::split_receipt;
 use oncewire_protocol::wire::{
     AckId, Downstream, Encoding, FrameKind, ServerMessage, decode_downstream, decode_upstream,
 };
@@ -151,21 +152,29 @@ impl AckScanner {
             _ => return Ok(bytes.len()),
         };
         let mut offset = 0;
+        // The start of the previous frame, if that is a receipt. A network would lose it with its ack.
+        let mut receipt_offset = None;
         while !unacked.ack_ids.is_empty()
             && let Some(frame) = first_frame(&bytes[offset..])
         {
-            if let Some((ack_id, is_executed)) = frame
+            let control = frame
                 .message
-                .and_then(|(kind, data)| self.parse_ack(kind, data))
+                .and_then(|(kind, data)| self.parse_control(kind, data));
+            if let Some(Downstream::Ack {
+                ack_id, ref error, ..
+            }) = control
                 && unacked.remove(ack_id)
             {
-                if is_executed {
+                if error.is_none() {
                     // Put the id back, so that this ack is found again once the bytes before it are written.
                     unacked.ack_ids.push(ack_id);
-                    return if offset == 0 { Err(ack_id) } else { Ok(offset) };
+                    let end = receipt_offset.unwrap_or(offset);
+                    return if end == 0 { Err(ack_id) } else { Ok(end) };
                 }
                 unacked.error_acks.push((offset, ack_id));
             }
+            let is_receipt = matches!(control, Some(Downstream::Connected { reconnection_token: Some(token), .. }) if split_receipt(&token.0).1.is_some());
+            receipt_offset = is_receipt.then_some(offset);
             offset += frame.length;
         }
         Ok(bytes.len())
@@ -188,12 +197,10 @@ impl AckScanner {
         }
     }
 
-    /// If the frame is an ack, returns its id and whether it reports success.
-    fn parse_ack(&self, kind: FrameKind, payload: &[u8]) -> Option<(AckId, bool)> {
+    /// Decodes the frame, unless it is a message.
+    fn parse_control(&self, kind: FrameKind, payload: &[u8]) -> Option<Downstream> {
         match decode_downstream(self.encoding, kind, &Bytes::copy_from_slice(payload)).ok()? {
-            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => {
-                Some((ack_id, error.is_none()))
-            }
+            ServerMessage::Control(control) => Some(control),
             _ => None,
         }
     }

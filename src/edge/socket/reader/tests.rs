@@ -173,6 +173,7 @@ impl Harness {
             engine: engine.clone(),
             has_compression,
             inflaters: Arc::clone(&inflaters),
+            candidate: None,
         });
         let settings = Settings {
             encoding: Encoding::Json,

@@ -114,7 +114,7 @@ fn edge(mut config: Config) -> (Edge, HandlerEvents) {
         identity: AccessKeys::new("a key of at least thirty-two bytes", None)
             .unwrap()
             .into(),
-        reconnection_tokens: ReconnectionTokens::new([1; 32]),
+        reconnection_tokens: Arc::new(ReconnectionTokens::new([1; 32])),
         engine,
         faults: None,
     };

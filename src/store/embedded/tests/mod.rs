@@ -219,6 +219,8 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
             metadata: Metadata::default(),
             client: None,
             is_latest: false,
+            has_receipt: false,
+            clears_suspects: false,
         })),
         producer: None,
         token: None,

@@ -105,6 +105,8 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
         metadata: Metadata::default(),
         client: None,
         is_latest: false,
+        has_receipt: false,
+        clears_suspects: false,
     }));
     Arc::new(Record {
         key: Proposer::first_key(BootId(1)),

@@ -328,6 +328,8 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             | Body::Producer(_)
             | Body::Command(CommandRecord::TokensRevoked { .. })
             | Body::NotificationsSent(_)
+            | Body::GroupStatesSent(_)
+            | Body::Session(SessionRecord::GroupState { .. })
             | Body::History(_)
             | Body::Subscription(_)
             | Body::Ack(AckRecord::Report(_) | AckRecord::RetrySuppressed { .. })

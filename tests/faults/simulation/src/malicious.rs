@@ -492,6 +492,7 @@ impl MaliciousClient {
             }
             _ => Upstream::GroupState {
                 group: self.group.clone(),
+                action: oncewire_protocol::wire::GroupStateAction::Subscribe,
                 ack_id: Some(UNRECORDED_ACK_IDS_FROM + 3),
             },
         };

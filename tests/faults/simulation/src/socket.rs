@@ -87,6 +87,7 @@ impl AttachedSocket {
             reader: SocketReader {
                 encoding: subprotocol.encoding(),
                 raw_target: publishes_to,
+                awaits_publish: false,
             },
             reader_waker,
             reader_state: ReaderState::Active(link.reader_guard()),
@@ -386,6 +387,7 @@ impl World {
         }
         let ReadBatch {
             requests,
+            first_publish: _,
             pong,
             mut end,
         } = batch;

@@ -27,6 +27,7 @@ mod messages;
 mod queue;
 mod state;
 
+pub use queue::{NotificationEntry, Queue};
 pub use state::SuspendedGroups;
 
 use std::collections::BTreeSet;
@@ -46,7 +47,6 @@ use crate::wire::GroupName;
 use away::AwayReporter;
 use events::EventSender;
 use messages::MessageSender;
-use queue::Queue;
 
 /// The most notifications that a session's end is charged for, so that a client with very many groups can replace its
 /// session without a long wait. Their joins have been charged in full.

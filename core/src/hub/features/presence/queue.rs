@@ -1,4 +1,5 @@
-//! A hub's unsent presence notifications for one destination: either companion groups or event handlers.
+//! A hub's unsent presence notifications for one destination: companion groups, event handlers, or the subscribers of
+//! group states.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -129,10 +130,15 @@ impl Queue {
         self.next_number += 1;
     }
 
+    /// Returns a notification, if it is in the queue.
+    pub fn get(&self, key: &NotificationKey) -> Option<&NotificationEntry> {
+        self.by_number
+            .get(self.numbers.get(&sort_key(key.clone()))?)
+    }
+
     /// Returns the time of a notification, if it is in the queue.
     pub fn time_of(&self, key: &NotificationKey) -> Option<Time> {
-        let number = self.numbers.get(&sort_key(key.clone()))?;
-        Some(self.by_number.get(number)?.notification.time)
+        Some(self.get(key)?.notification.time)
     }
 
     /// Removes a notification, if it is in the queue.
@@ -265,7 +271,9 @@ fn sort_key(key: NotificationKey) -> SortKey {
 }
 
 fn memory_bytes(notification: &PresenceNotification) -> usize {
+    let state = notification.member.group_state.as_ref();
     ENTRY_BYTES
+        + state.map_or(0, |state| state.as_json().len())
         + notification.subject.size_bytes()
         + notification.group.as_str().len()
         + notification.member.metadata.memory_bytes()

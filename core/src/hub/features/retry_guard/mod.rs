@@ -3,8 +3,11 @@
 //!
 //! A ping follows the acks on the same socket, so its pong proves that the client has received them. The
 //! client will not retry those requests, and the guard can forget them.
-//! [`RetryGuard`](session::RetryGuard) explains the whole mechanism.
+//! [`RetryGuard`](session::RetryGuard) explains the whole mechanism. Without a hub rule, it runs only for the sessions that get
+//! [`receipts`].
 
+pub mod receipts;
+mod sdk_socket;
 pub mod session;
 
 use std::sync::Arc;
@@ -38,25 +41,42 @@ impl Feature for GuardUpkeep {
     }
 
     /// Adds the record's request to its session's unconfirmed requests, if the session is reliable and the
-    /// request has an ack id. An extended session needs no guard, because its client keeps its ack ids. Two kinds of
-    /// record are tracked:
+    /// request has an ack id. An extended session needs no guard, because its client keeps its ack ids. These
+    /// records are tracked:
     ///
     /// * While the guard is on: publishes, transactions, and events that a handler has handled.
+    /// * Publishes with a receipt.
     /// * Even if it is off: `RetrySuppressed` records. Such a record logs a retry that the guard has recognised,
     ///   and that is therefore not executed. The retry replaces its original among the unconfirmed requests,
     ///   because the retry's ack can be lost too.
     fn finish_record(&mut self, ctx: &mut ApplyContext) {
         let record = ctx.record;
         let offset = ctx.offset;
-        let original = if let Body::Ack(AckRecord::RetrySuppressed { original, .. }) = record.body {
-            Some(original)
-        } else if ctx.rules().is_retry_guard_on() && is_guarded(&record.body) {
-            None
-        } else {
-            return;
+        let (has_receipt, clears_suspects) = match &record.body {
+            Body::Message(MessageRecord::Published(published)) => {
+                (published.has_receipt, published.clears_suspects)
+            }
+            _ => (false, false),
         };
+        let original = match record.body {
+            Body::Ack(AckRecord::RetrySuppressed { original, .. }) => Some(original),
+            _ => None,
+        };
+        let is_by_rule = ctx.rules().is_retry_guard_on() && is_guarded(&record.body);
+        let is_tracked = has_receipt || is_by_rule || original.is_some();
+        if !is_tracked && !clears_suspects {
+            return;
+        }
         ctx.update_session(|session| {
+            let guard = &mut session.features.retry_guard;
+            if has_receipt || is_by_rule {
+                guard.set_has_receipts(has_receipt);
+            }
+            if clears_suspects {
+                guard.remove(Offset(0)..=offset);
+            }
             if let Some(ack) = record.key.ack
+                && is_tracked
                 && session.identity.subprotocol.is_reliable()
                 && !session.features.is_extended()
             {
@@ -85,11 +105,11 @@ impl Feature for GuardUpkeep {
 /// * Restarts the timer if the session has unconfirmed requests.
 pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
-    let period_ms = ctx.state.rules.guard_period_ms();
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
-    session.features.retry_guard.has_timer = false;
+    let period_ms = session.features.retry_guard.period_ms(&ctx.state.rules);
+    session.features.has_ping_timer = false;
     let has_no_pending_request = session.oldest_pending_arrival().is_none();
     let mut outbox = session.outbox.lock();
     let Some(socket) = outbox.attached_socket() else {
@@ -108,6 +128,7 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
         }
         if let Some(ping) = session.features.retry_guard.next_ping(ctx.now, period_ms)
             && session.features.retry_guard.is_serving(socket)
+            && !session.features.retry_guard.is_probing()
         {
             ctx.wakers.extend(outbox.ping(ping));
         }
@@ -119,10 +140,11 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
 /// Forgets the requests that the pong for `ping` confirms, and adds the confirmation to the next `Report`
 /// record.
 pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
-    let period_ms = ctx.state.rules.guard_period_ms();
+    receipts::on_pong(ctx, handle);
     let Some(session) = ctx.sessions.get_mut(handle.key) else {
         return;
     };
+    let period_ms = session.features.retry_guard.period_ms(&ctx.state.rules);
     // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
     // unless the guard tracks this socket, and this gateway holds and owns the session.
     if !session.features.retry_guard.is_serving(handle.attach_id)
@@ -144,22 +166,23 @@ pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
         after,
         through,
     };
-    session.features.retry_guard.remove(offsets);
+    session.features.retry_guard.confirm(offsets);
     session.charge_state();
     reports::add_confirmation(ctx, confirmation);
 }
 
-/// Tells the guard whether the requests that have just arrived stop the gateway from reading the socket.
+/// Tells the guard that requests have arrived, and whether they stop the gateway from reading the socket.
 #[inline]
 pub fn on_received(session: &mut Session, now: Time, rules: &HubRules) {
-    if session.features.retry_guard.is_empty() {
+    let guard = &mut session.features.retry_guard;
+    if guard.is_empty() {
         return;
     }
+    if let Some(sdk) = guard.sdk_mut() {
+        sdk.on_request();
+    }
     let is_stopped = !session.outbox.lock().is_within_request_limits();
-    session
-        .features
-        .retry_guard
-        .set_reading_stopped(now, is_stopped, rules.guard_period_ms());
+    guard.set_reading_stopped(now, is_stopped, guard.period_ms(rules));
 }
 
 /// Turns the unconfirmed requests into suspects, if `batch` is the first of a new socket.
@@ -190,17 +213,36 @@ pub fn suppress_retry(
     ack: AckKey,
     arrived_at: Time,
 ) -> Option<Slot> {
-    let guard = &mut batch.session.features.retry_guard;
+    let guard = &batch.session.features.retry_guard;
     if guard.is_empty() {
         return None;
     }
-    let period_ms = batch.state.rules.guard_period_ms();
+    // The ack of the retry needs a receipt too.
+    if guard.has_receipts() && !receipts::is_due(batch, Some(ack.ack_id)) {
+        return None;
+    }
+    let guard = &mut batch.session.features.retry_guard;
+    let period_ms = guard.period_ms(&batch.state.rules);
     let original = guard.claim(request, ack, arrived_at, period_ms)?;
     let record = AckRecord::RetrySuppressed {
         connection_id: batch.session.identity.connection_id.clone(),
         original,
     };
     Some(batch.append(Some(ack), Body::Ack(record)))
+}
+
+/// Notes a request that is no retry. If it publishes, a client with receipts has given up its suspects. Returns true if the
+/// record must say so, or a restart would bring them back.
+#[inline]
+pub fn on_new_request(batch: &mut Batch, request: &Upstream) -> bool {
+    let guard = &mut batch.session.features.retry_guard;
+    guard.has_receipts()
+        && matches!(
+            request,
+            Upstream::SendToGroup { .. } | Upstream::Transaction { .. } | Upstream::Stream { .. }
+        )
+        && guard.give_up_suspects()
+        && batch.role.allows_third_version(batch.state)
 }
 
 /// Handles the definite failure of the append of the session's batch. The guard period restarts, and the suspects
@@ -244,7 +286,7 @@ pub fn apply_confirmations(ctx: &mut ApplyContext, confirmations: &[Confirmation
             session
                 .features
                 .retry_guard
-                .remove(Offset(after.saturating_add(1))..=Offset(through));
+                .confirm(Offset(after.saturating_add(1))..=Offset(through));
             session.charge_state();
         }
     }
@@ -255,10 +297,10 @@ pub fn apply_confirmations(ctx: &mut ApplyContext, confirmations: &[Confirmation
 pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(session) = ctx.sessions.get_mut(key)
         && !session.features.retry_guard.is_empty()
-        && !session.features.retry_guard.has_timer
+        && !session.features.has_ping_timer
         && session.outbox.lock().is_attached()
     {
-        session.features.retry_guard.has_timer = true;
+        session.features.has_ping_timer = true;
         ctx.timers.set(
             ctx.now.plus_ms(GUARD_PING_INTERVAL_MS),
             Timer::Feature(FeatureTimer::Ping(key)),

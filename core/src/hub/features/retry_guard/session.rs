@@ -23,6 +23,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
+use super::sdk_socket::SdkSocket;
+use crate::hub::features::HubRules;
 use crate::log::{AckKey, Fingerprint, Offset, Time};
 use crate::session::{Arrival, AttachId, Ping};
 use crate::wire::{AckId, Upstream};
@@ -30,6 +32,10 @@ use crate::wire::{AckId, Upstream};
 /// The maximum number of suspects, and also of unconfirmed requests on the current socket. The oldest are
 /// forgotten first. The limits are separate, so that a burst after a resume can't displace the suspects.
 pub const UNCONFIRMED_MAX: usize = 10_000;
+
+/// The guard period of a session with receipts, in milliseconds, and that for a client which retries late.
+const RECEIPTS_PERIOD_MS: u64 = 10_000;
+const RECEIPTS_LATE_PERIOD_MS: u64 = 60_000;
 
 /// The approximate memory of a suspect and its index entry, in bytes.
 const SUSPECT_BYTES: usize = 96;
@@ -39,14 +45,37 @@ const SUSPECT_BYTES: usize = 96;
 pub struct RetryGuard {
     /// The socket whose requests are being executed.
     socket: AttachId,
-    /// The start of the guard period. It is moved forward by the time for which the gateway had stopped
-    /// reading the socket, so that this time does not count.
-    period_start: Time,
     /// The unconfirmed requests, including the suspects. `None` while there are none, which is always the
     /// case in a hub that does not use the retry guard.
     list: Option<Box<Unconfirmed>>,
-    /// True while the hub has a timer set to send the session's next ping.
-    pub has_timer: bool,
+    /// `None` until the session resumes or gets receipts.
+    client: Option<Box<GuardedClient>>,
+}
+
+/// What the guard knows of a session's client.
+#[derive(Debug)]
+struct GuardedClient {
+    /// The start of the guard period. It is moved forward by the time for which the gateway had stopped
+    /// reading the socket, so that this time does not count.
+    period_start: Time,
+    /// Set while the tracked requests have receipts: the offset up to which pongs have confirmed them. Part of the fold.
+    receipts_confirmed: Option<Offset>,
+    /// The offset in the receipt with which the client has last resumed, or 0.
+    seen_through: Offset,
+    /// See [`ResumeOptions::retries_late`](crate::hub::ResumeOptions::retries_late).
+    retries_late: bool,
+    /// The last socket on this gateway that was recognised as an SDK's.
+    sdk: Option<Box<SdkSocket>>,
+}
+
+impl GuardedClient {
+    const UNKNOWN: Self = Self {
+        period_start: Time(0),
+        receipts_confirmed: None,
+        seen_through: Offset(0),
+        retries_late: false,
+        sdk: None,
+    };
 }
 
 /// The unconfirmed requests of a session.
@@ -67,7 +96,7 @@ impl RetryGuard {
     /// Restores the unconfirmed requests from a checkpoint, all as suspects. Keeps the newest `2 *
     /// UNCONFIRMED_MAX`, because a checkpoint lists up to `UNCONFIRMED_MAX` suspects and as many requests of
     /// the last socket. None can be claimed until `switch_socket` has been called for a new socket.
-    pub fn restore(requests: Vec<(Offset, AckKey)>) -> Self {
+    pub fn restore(requests: Vec<(Offset, AckKey)>, receipts_confirmed: Option<Offset>) -> Self {
         let suspects: BTreeMap<_, _> = requests
             .into_iter()
             .rev()
@@ -79,10 +108,54 @@ impl RetryGuard {
                 ..Unconfirmed::default()
             })
         });
+        let client = receipts_confirmed.map(|_| {
+            Box::new(GuardedClient {
+                receipts_confirmed,
+                ..GuardedClient::UNKNOWN
+            })
+        });
         Self {
             list,
+            client,
             ..Self::default()
         }
+    }
+
+    #[inline]
+    fn client(&self) -> &GuardedClient {
+        self.client.as_deref().unwrap_or(&GuardedClient::UNKNOWN)
+    }
+
+    fn client_mut(&mut self) -> &mut GuardedClient {
+        self.client
+            .get_or_insert_with(|| Box::new(GuardedClient::UNKNOWN))
+    }
+
+    /// Returns the offset up to which pongs have confirmed the tracked requests, if those have receipts.
+    pub fn receipts_confirmed(&self) -> Option<Offset> {
+        self.client().receipts_confirmed
+    }
+
+    /// Returns the offset in the receipt with which the client has last resumed, or 0.
+    pub(super) fn seen_through(&self) -> Offset {
+        self.client().seen_through
+    }
+
+    /// Returns the last socket on this gateway that was recognised as an SDK's.
+    #[inline]
+    pub(super) fn sdk(&self) -> Option<&SdkSocket> {
+        self.client.as_ref()?.sdk.as_deref()
+    }
+
+    /// See [`Self::sdk`].
+    #[inline]
+    pub(super) fn sdk_mut(&mut self) -> Option<&mut SdkSocket> {
+        self.client.as_mut()?.sdk.as_deref_mut()
+    }
+
+    /// Replaces the recognised socket.
+    pub(super) fn set_sdk(&mut self, sdk: SdkSocket) {
+        self.client_mut().sdk = Some(Box::new(sdk));
     }
 
     /// Returns the unconfirmed requests, including the suspects, oldest first. Each has the offset of its
@@ -106,11 +179,69 @@ impl RetryGuard {
     /// Returns the approximate size in memory, in bytes. Each unconfirmed request counts as the suspect that a resume
     /// or a restore would make of it.
     pub fn memory_bytes(&self) -> usize {
-        self.list.as_ref().map_or(0, |list| {
+        let sdk_bytes = self.sdk().map_or(0, SdkSocket::memory_bytes);
+        let list_bytes = self.list.as_ref().map_or(0, |list| {
             let buffer_bytes = list.recent.capacity() * size_of::<(Offset, AckKey)>();
             let recent_bytes = buffer_bytes.max(list.recent.len() * SUSPECT_BYTES);
             list.suspects.len() * SUSPECT_BYTES + recent_bytes
+        });
+        sdk_bytes + list_bytes
+    }
+
+    /// Returns true if the tracked requests have receipts.
+    #[inline]
+    pub fn has_receipts(&self) -> bool {
+        self.receipts_confirmed().is_some()
+    }
+
+    /// Says whether the next tracked request has a receipt. A change forgets the earlier ones, whose rules differ.
+    pub fn set_has_receipts(&mut self, has_receipts: bool) {
+        if has_receipts != self.has_receipts() {
+            self.list = None;
+            self.client_mut().receipts_confirmed = has_receipts.then_some(Offset(0));
+        }
+    }
+
+    /// Returns true while the probe for receipts holds acks back.
+    pub fn is_probing(&self) -> bool {
+        self.sdk().is_some_and(SdkSocket::is_probing)
+    }
+
+    /// Returns the length of the guard period, in milliseconds.
+    pub fn period_ms(&self, rules: &HubRules) -> u64 {
+        match (self.has_receipts(), self.client().retries_late) {
+            (false, _) => rules.guard_period_ms(),
+            (true, false) => RECEIPTS_PERIOD_MS,
+            (true, true) => RECEIPTS_LATE_PERIOD_MS,
+        }
+    }
+
+    /// Returns the offset for a receipt on the recognised socket: that of its newest request, or with `may_be_suspect`
+    /// of any socket's.
+    pub(super) fn newest_for_receipt(&self, may_be_suspect: bool) -> Option<Offset> {
+        let list = self.list.as_ref()?;
+        if !self.has_receipts() || self.sdk()?.socket != self.socket {
+            return None;
+        }
+        let recent = list.recent.back().map(|(offset, _)| offset);
+        let suspect = list.suspects.keys().next_back().filter(|_| may_be_suspect);
+        recent.or(suspect).copied()
+    }
+
+    /// Lets no later request claim a suspect. Returns true if there are any.
+    pub fn give_up_suspects(&mut self) -> bool {
+        self.list.as_mut().is_some_and(|list| {
+            list.unclaimed.clear();
+            !list.suspects.is_empty()
         })
+    }
+
+    /// Forgets the requests in a range of offsets, because a pong has confirmed them.
+    pub fn confirm(&mut self, offsets: RangeInclusive<Offset>) {
+        if let Some(confirmed) = self.receipts_confirmed() {
+            self.client_mut().receipts_confirmed = Some(confirmed.max(*offsets.end()));
+        }
+        self.remove(offsets);
     }
 
     /// Adds a request as unconfirmed, once its record at `offset` is applied. At `UNCONFIRMED_MAX`, forgets
@@ -145,9 +276,16 @@ impl RetryGuard {
             .take_if(|list| list.suspects.is_empty() && list.recent.is_empty());
     }
 
-    /// Starts the guard period, because a socket has resumed the session.
-    pub fn on_resume(&mut self, now: Time) {
-        self.period_start = now;
+    /// Starts the guard period, because a socket has resumed the session with a token that may have a `receipt`.
+    pub fn on_resume(&mut self, now: Time, receipt: Option<Offset>, retries_late: bool) {
+        let client = self.client_mut();
+        client.seen_through = receipt.unwrap_or_default();
+        client.retries_late = retries_late;
+        self.start_period(now);
+    }
+
+    fn start_period(&mut self, now: Time) {
+        self.client_mut().period_start = now;
         if let Some(list) = &mut self.list {
             list.stopped_at = None;
         }
@@ -156,7 +294,7 @@ impl RetryGuard {
     /// Returns the last time at which a request may arrive and still claim a suspect. `period_ms` is the length of the
     /// guard period.
     fn period_end(&self, period_ms: u64) -> Time {
-        self.period_start.plus_ms(period_ms)
+        self.client().period_start.plus_ms(period_ms)
     }
 
     /// Returns true if `socket` is the one whose requests are being executed.
@@ -175,7 +313,17 @@ impl RetryGuard {
             while list.suspects.len() > UNCONFIRMED_MAX {
                 list.suspects.pop_first();
             }
-            let suspects = list.suspects.iter();
+            // A token from before a confirmed ack shows that the client ignores receipts.
+            let client = self.client.as_deref().unwrap_or(&GuardedClient::UNKNOWN);
+            let seen_through = client.seen_through;
+            let is_unseen = |offset: Offset| match client.receipts_confirmed {
+                Some(confirmed) => confirmed <= seen_through && seen_through < offset,
+                None => true,
+            };
+            let suspects = list
+                .suspects
+                .iter()
+                .filter(|(offset, _)| is_unseen(**offset));
             list.unclaimed = suspects
                 .map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id))
                 .collect();
@@ -257,10 +405,14 @@ impl RetryGuard {
                 .find(|key| !excluded.contains(&key.1))
         };
         let fingerprints = [fingerprint(), Fingerprint::of(&with_other_echo)];
-        fingerprints
-            .into_iter()
-            .filter_map(oldest)
-            .min_by_key(|(_, offset)| *offset)
+        let matches = fingerprints.into_iter().filter_map(oldest);
+        let found = matches.min_by_key(|(_, offset)| *offset)?;
+        // With receipts, retries must come in order. So a suspect has no unclaimed one right before it.
+        let previous = list.suspects.range(..found.1).next_back();
+        let is_overtaking = previous.is_some_and(|(offset, ack)| {
+            list.unclaimed.contains_key(&(ack.fingerprint, *offset)) && !excluded.contains(offset)
+        });
+        (!self.has_receipts() || !is_overtaking).then_some(found)
     }
 
     /// Returns true if `ack` is the oldest suspect with its fingerprint that can still be claimed.
@@ -290,21 +442,21 @@ impl RetryGuard {
             let suspects = claimed.filter_map(|offset| list.suspects.get_key_value(&offset));
             list.unclaimed
                 .extend(suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)));
-            self.on_resume(now);
+            self.start_period(now);
         }
     }
 
     /// Records that the gateway has stopped reading the socket, or reads it again. If it stops during the
     /// guard period, the period is paused meanwhile, because a retry may be waiting unread.
     pub fn set_reading_stopped(&mut self, now: Time, is_stopped: bool, period_ms: u64) {
-        let Some(list) = &mut self.list else { return };
-        if let Some(stopped_at) = list.stopped_at.take() {
-            self.period_start = self
-                .period_start
-                .plus_ms(now.0.saturating_sub(stopped_at.0));
+        if let Some(stopped_at) = self.list.as_mut().and_then(|list| list.stopped_at.take()) {
+            let start = &mut self.client_mut().period_start;
+            *start = start.plus_ms(now.0.saturating_sub(stopped_at.0));
         }
-        list.stopped_at =
-            (is_stopped && now <= self.period_start.plus_ms(period_ms)).then_some(now);
+        let is_paused = is_stopped && now <= self.period_end(period_ms);
+        if let Some(list) = &mut self.list {
+            list.stopped_at = is_paused.then_some(now);
+        }
     }
 
     /// Returns the ping to send now, or `None` if a pong would not let the guard forget any request.

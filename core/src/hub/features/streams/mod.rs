@@ -40,8 +40,8 @@ use crate::hub::input::SessionHandle;
 use crate::hub::state::context::{ApplyContext, Change, EndedSession, LiveContext};
 use crate::hub::state::session::Session;
 use crate::log::{
-    Body, EndedStream, MessageRecord, Offset, OpenStream, OpenStreamsById, SessionIdentity,
-    StreamChange, Streamed, Time,
+    Body, EndedStream, MessageRecord, Offset, OpenStream, OpenStreamsById, StreamChange, Streamed,
+    Time,
 };
 use crate::session::{MemoryBudget, Ping, Rejection};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
@@ -513,19 +513,7 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     streams.confirm_old_ends(retention_start);
     let has_streams = streams.has_unconfirmed_end() || has_open_streams;
     if has_streams && let Some(token) = features.resume_token.take() {
-        let SessionIdentity {
-            connection_id,
-            user_id,
-            ..
-        } = identity.clone();
-        let connected = Downstream::Connected {
-            connection_id,
-            user_id,
-            reconnection_token: Some(*token),
-            position: None,
-            message_bytes_max: None,
-            groups: None,
-        };
+        let connected = identity.connected_again(*token);
         ctx.wakers.extend(outbox.reply_first(connected));
     }
     // Until the socket's `Attached` record is applied, this gateway may lag. It could then report an old end,

@@ -318,7 +318,9 @@ fn is_forbidden(
         let name = SubscriptionName::new(&delivery.subscription);
         return !name.is_ok_and(|name| permissions.allows_subscription(&name));
     }
-    matches!(&message.sender, Sender::Group { group, .. } if lost.contains(group))
+    // Group states need no membership.
+    !message.is_group_states()
+        && matches!(&message.sender, Sender::Group { group, .. } if lost.contains(group))
 }
 
 /// Returns true if `body` is a join that a renewal has overtaken, and that the new token does not allow. If it took

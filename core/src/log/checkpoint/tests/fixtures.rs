@@ -68,6 +68,8 @@ fn the_encoding_of_chunks_is_stable() {
         ("removal-notice", chunk_with_removal_notice()),
         ("latest", chunk_with_latest()),
         ("hidden", chunk_with_hidden_session()),
+        ("addition-notice", chunk_with_addition_notice()),
+        ("third-version", chunk_of_third_version()),
     ];
     check(
         "chunks.txt",
@@ -105,6 +107,28 @@ fn chunk_with_latest() -> ChunkCheckpoint {
 fn chunk_with_hidden_session() -> ChunkCheckpoint {
     let mut chunk = chunk();
     chunk.sessions[0].identity.is_hidden = true;
+    chunk
+}
+
+fn chunk_with_addition_notice() -> ChunkCheckpoint {
+    let mut chunk = chunk_with_removal_notice();
+    chunk.sessions[0].additions = std::mem::take(&mut chunk.sessions[0].removals);
+    chunk
+}
+
+fn chunk_of_third_version() -> ChunkCheckpoint {
+    let state = crate::wire::GroupState::new(&[("a".into(), "b".into())].into()).unwrap();
+    let mut chunk = chunk();
+    chunk.state_notifications = chunk.presence_messages.clone();
+    chunk.state_notifications[0].member.group_state = Some(state.clone());
+    let session = &mut chunk.sessions[0];
+    session.receipts_confirmed = Some(Offset(9));
+    session.state_roles = vec!["webpubsub.getGroupState".to_owned()];
+    session.group_states = Some(GroupStatesCheckpoint {
+        own: vec![(group("g"), state, Time(4))],
+        subscribed: vec![group("h")],
+        updated_at: Time(5),
+    });
     chunk
 }
 
@@ -466,9 +490,11 @@ pub(super) fn chunk() -> ChunkCheckpoint {
         member: MemberState {
             metadata: Metadata::new([("name", "Bob")]).unwrap(),
             is_away: true,
+            group_state: None,
         },
     };
     ChunkCheckpoint {
+        state_notifications: Vec::new(),
         sessions: vec![session()],
         ended_counts: Some(DeliveryCounts {
             ended_unacknowledged: 6,
@@ -626,6 +652,9 @@ fn session() -> SessionCheckpoint {
         overtaken: vec![3, 1],
         removals: Vec::new(),
         additions: Vec::new(),
+        receipts_confirmed: None,
+        state_roles: Vec::new(),
+        group_states: None,
     }
 }
 
@@ -678,7 +707,7 @@ fn identity(connection_id: &str) -> SessionIdentity {
         connection_id: ConnectionId::new(connection_id),
         user_id: Some(UserId::new("u")),
         subprotocol: Subprotocol::JsonReliable,
-        custom_subprotocol: Some("p".to_owned()),
+        custom_subprotocol: Some("p".into()),
         address: Some(AddressTag::new(7)),
         is_hidden: false,
     }

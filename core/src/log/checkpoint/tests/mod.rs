@@ -183,7 +183,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                         connection_id: ConnectionId::new(&id),
                         user_id: user_id.as_deref().map(UserId::new),
                         subprotocol,
-                        custom_subprotocol,
+                        custom_subprotocol: custom_subprotocol.map(Box::from),
                         address: None,
                         is_hidden: false,
                     },
@@ -220,6 +220,9 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     overtaken: Vec::new(),
                     removals: Vec::new(),
                     additions: Vec::new(),
+                    receipts_confirmed: None,
+                    state_roles: Vec::new(),
+                    group_states: None,
                 }
             },
         )

@@ -31,6 +31,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         token_records(),
         suspension_records(),
         subscriptions::expected_records(),
+        third_version_records(),
     ]
     .concat()
 }
@@ -182,6 +183,8 @@ fn client_records() -> Vec<(&'static str, Record)> {
         metadata,
         client: Some(ClientKey::of(None, "client")),
         is_latest: false,
+        has_receipt: false,
+        clears_suspects: false,
     };
     let published_bare = Published {
         publisher: None,
@@ -196,6 +199,8 @@ fn client_records() -> Vec<(&'static str, Record)> {
         metadata: Metadata::default(),
         client: None,
         is_latest: false,
+        has_receipt: false,
+        clears_suspects: false,
     };
     let several_groups = vec![group_name("a"), group_name("b"), group_name("c.d")];
     vec![
@@ -431,7 +436,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
             connection_id: c1(),
             user_id: None,
             subprotocol: Subprotocol::Raw,
-            custom_subprotocol: Some("chat.v1".to_owned()),
+            custom_subprotocol: Some("chat.v1".into()),
             address: Some(AddressTag::new(7)),
             is_hidden: false,
         },
@@ -705,6 +710,8 @@ fn latest_records() -> Vec<(&'static str, Record)> {
         metadata: Metadata::default(),
         client: None,
         is_latest: true,
+        has_receipt: false,
+        clears_suspects: false,
     };
     let sent = Sent {
         selection: Selection::unfiltered(Audience::Group(GroupName::new("lobby").unwrap())),
@@ -720,5 +727,68 @@ fn latest_records() -> Vec<(&'static str, Record)> {
             record(MessageRecord::Published(published)),
         ),
         ("sent-latest", record(MessageRecord::Sent(sent))),
+    ]
+}
+
+fn third_version_records() -> Vec<(&'static str, Record)> {
+    let record = |body| fixture_record(2, 1, None, None, body);
+    let connection_id = ConnectionId::new("c1");
+    let group = GroupName::new("lobby").unwrap();
+    let state_record = |change| {
+        record(Body::Session(SessionRecord::GroupState {
+            connection_id: connection_id.clone(),
+            group: group.clone(),
+            change,
+        }))
+    };
+    let state = crate::wire::GroupState::new(&[("a".into(), "b".into())].into());
+    let published = Published {
+        publisher: Some(connection_id.clone()),
+        user_id: None,
+        groups: vec![group.clone()],
+        no_echo: false,
+        ttl_seconds: 0,
+        payload: Payload::empty_text(),
+        metadata: Metadata::default(),
+        client: None,
+        is_latest: false,
+        has_receipt: true,
+        clears_suspects: true,
+    };
+    let sent = GroupStatesSent {
+        messages: vec![GroupStatesMessage {
+            group: group.clone(),
+            recipients: vec![connection_id.clone()],
+            is_snapshot: true,
+            items: "[]".into(),
+        }],
+        removed: vec![NotificationKey {
+            connection_id: connection_id.clone(),
+            offset: Offset(7),
+            index: 1,
+        }],
+    };
+    vec![
+        (
+            "published-with-receipt",
+            record(Body::Message(MessageRecord::Published(published))),
+        ),
+        (
+            "group-state-set",
+            state_record(GroupStateChange::Set(state)),
+        ),
+        (
+            "group-state-cleared",
+            state_record(GroupStateChange::Set(None)),
+        ),
+        (
+            "group-state-subscribed",
+            state_record(GroupStateChange::Subscribe(11)),
+        ),
+        (
+            "group-state-unsubscribed",
+            state_record(GroupStateChange::Unsubscribe),
+        ),
+        ("group-states-sent", record(Body::GroupStatesSent(sent))),
     ]
 }

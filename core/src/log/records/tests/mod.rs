@@ -423,6 +423,8 @@ fn size_estimates_include_names_and_metadata() {
         metadata: Metadata::new(keys.iter().map(|key| (key, ""))).unwrap(),
         client: None,
         is_latest: false,
+        has_receipt: false,
+        clears_suspects: false,
     };
     let joined = Body::Session(SessionRecord::Joined {
         connection_id: ConnectionId::new(&long),

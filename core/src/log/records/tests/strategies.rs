@@ -454,7 +454,7 @@ fn opened() -> impl Strategy<Value = Opened> {
                 connection_id,
                 user_id: user_id.as_deref().map(UserId::new),
                 subprotocol,
-                custom_subprotocol,
+                custom_subprotocol: custom_subprotocol.map(Box::from),
                 address: None,
                 is_hidden: false,
             },
@@ -506,6 +506,8 @@ pub(super) fn published() -> impl Strategy<Value = Published> {
                     metadata,
                     client: None,
                     is_latest: false,
+                    has_receipt: false,
+                    clears_suspects: false,
                 }
             },
         )

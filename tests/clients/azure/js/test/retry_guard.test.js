@@ -96,7 +96,8 @@ function pythonClient(kind, lanes) {
 
 async function publishUnderFaults(t, gatewayCount, kinds, { kills }) {
   // The period that the guide advises for the synchronous Python client.
-  const toml = '[hubs."guarded"]\nretry_guard_seconds = 60';
+  const toml = `hubs.guarded.retry_guard_seconds = 60
+    hubs.plain.retry_guard_seconds = 0`;
   const deployment = await Deployment.start(t, gatewayCount, { toml });
   const token = (hub) => ({
     hub,

@@ -90,7 +90,7 @@ kinds! {
         | Body::Session(SessionRecord::Away { .. })
         | Body::Webhook(WebhookRecord::Invoked(_) | WebhookRecord::Notified { .. })
         | Body::Ack(AckRecord::Acked { .. } | AckRecord::RetrySuppressed { .. })
-        | Body::NotificationsSent(_)
+        | Body::NotificationsSent(_) | Body::Session(SessionRecord::GroupState { .. }) | Body::GroupStatesSent(_)
 }
 
 /// A new message, or the retry of a recent one.
