@@ -53,3 +53,41 @@ test("a large publish to a frozen gateway ends before 30 seconds", async (t) => 
   });
   assert.equal(now, 15_000);
 });
+
+/** Publishes through a `fetch` that takes `ms` each time. Returns the outcome and the mocked time that has passed. */
+async function publishTaking(t, ms) {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  t.mock.method(console, "warn", () => {});
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  t.mock.method(globalThis, "fetch", (_, { signal }) => {
+    const { promise, resolve, reject } = Promise.withResolvers();
+    const headers = { "api-supported-versions": "1" };
+    setTimeout(() => resolve(new Response("", { headers })), ms);
+    signal.onabort = () => reject(signal.reason);
+    return promise;
+  });
+  const hub = new Hub("chat", "Endpoint=http://gateway;AccessKey=a");
+  let outcome;
+  hub.publish(ROOM, { text: "" }).then(
+    () => (outcome = "done"),
+    ({ name }) => (outcome = name),
+  );
+  for (;;) {
+    await new Promise(setImmediate);
+    if (outcome) return { outcome, now };
+    now += 100;
+    t.mock.timers.tick(100);
+  }
+}
+
+test("a call succeeds although each lookup of the name takes over 5 seconds", async (t) => {
+  assert.equal((await publishTaking(t, 5_500)).outcome, "done");
+});
+
+test("a small publish to a frozen gateway ends after two attempts", async (t) => {
+  const { outcome, now } = await publishTaking(t, 3_600_000);
+  assert.equal(outcome, "OutcomeUnknownError");
+  assert.equal(fetch.mock.callCount(), 2);
+  assert.ok(now < 16_000);
+});

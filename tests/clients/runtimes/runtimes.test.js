@@ -7,6 +7,7 @@ import os from "node:os";
 import path from "node:path";
 import { test } from "node:test";
 
+import { Hub } from "../../../clients/typescript/dist/server.js";
 import { installClient } from "../../../clients/typescript/test/support/install.js";
 import { compressedBytes } from "../../tools/js/compression.js";
 import { ACCESS_KEY, Gateway } from "../../tools/js/gateway.js";
@@ -101,8 +102,9 @@ async function run(t, { command, files }, scenario, input) {
     "package.json": `{ "type": "module" }`,
     "main.js": `
       import { ${scenario} } from "./scenarios.js";
+      export const input = ${JSON.stringify(input)};
       export async function main() {
-        console.log("result", JSON.stringify(await ${scenario}(${JSON.stringify(input)})));
+        console.log("result", JSON.stringify(await ${scenario}(input)));
       }`,
     ...files,
   };
@@ -206,4 +208,53 @@ test("Deno: a missing permission is the call's error", async (t) => {
     methods: ["POST"],
   });
   assert.deepEqual(outcomes, ["NotCapable"]);
+});
+
+/** A Worker with one global `Hub`. Its test sends rounds of requests to the Worker itself. */
+const GLOBAL_HUB = {
+  command: ["workerd", "test", "config.capnp"],
+  files: {
+    "config.capnp": workerdConfig("2026-12-17").replace(
+      "modules = [",
+      'bindings = [(name = "SELF", service = "main")], modules = [',
+    ),
+    "worker.js": `
+      import { Hub } from "oncewire-client/server";
+      import { input } from "./main.js";
+      const hub = new Hub("chat", input.connectionString, { retrySeconds: 240 });
+      export default {
+        async fetch(request) {
+          const { json, latest } = await request.json();
+          await hub.publish("room.1", { json }, { latest });
+          return new Response();
+        },
+        async test(_, { SELF }) {
+          const post = (value) => SELF
+            .fetch("http://self/", { method: "POST", body: JSON.stringify(value) })
+            .then(({ status }) => status, String);
+          const statuses = [];
+          for (const round of input.rounds) statuses.push(...(await Promise.all(round.map(post))));
+          console.log("result", JSON.stringify(statuses));
+        },
+      };`,
+  },
+};
+
+test("workerd: requests at the same time publish latest values through one global Hub", async (t) => {
+  const { connectionString } = await Gateway.start(t, { toml: CONFIG });
+  const value = (json) => ({ json, latest: true });
+  const rounds = [
+    [value(1), value(2)],
+    [{ json: 3 }, value(4), { json: 5 }],
+    [value(6)],
+  ];
+  const statuses = await run(t, GLOBAL_HUB, "useHub", {
+    connectionString,
+    rounds,
+  });
+  assert.deepEqual(statuses, Array(6).fill(200));
+  const { value: history } = await new Hub("chat", connectionString).history(
+    "room.1",
+  );
+  assert.equal(history.at(-1).data, 6);
 });

@@ -12,6 +12,7 @@ import { unlessAborted } from "./abort.js";
 import { UnavailableError } from "./errors.js";
 import type { SendResult } from "./options.js";
 import { type Call, idleCall, type Rest, resultOf } from "./rest.js";
+import { isWorkerd } from "./workerd.js";
 
 /** Beyond this many groups, the oldest failed call is forgotten. */
 const DOUBTS_MAX = 10_000;
@@ -46,6 +47,7 @@ export class LatestValues {
 
   async publish(group: string, call: Call): Promise<SendResult> {
     call.signal?.throwIfAborted();
+    if (isWorkerd()) return this.#send(group, call);
     const earlier = this.#ordinary.get(group);
     const value = { call, result: deferred<SendResult>(), earlier };
     const turn = this.#turns.get(group);
@@ -65,6 +67,7 @@ export class LatestValues {
    */
   publishBehind(group: string, call: Call): Promise<SendResult> {
     const result = this.#sendBehind(group, call);
+    if (isWorkerd()) return result;
     const all = [this.#ordinary.get(group), result];
     const ended = Promise.allSettled(all).then(ignore);
     this.#ordinary.set(group, ended);
@@ -89,14 +92,21 @@ export class LatestValues {
     while (value) {
       const turn: Turn = { sent: value };
       this.#turns.set(group, turn);
-      const { result } = value;
-      await this.#send(group, value).then(result.resolve, result.reject);
+      const { call, earlier, result } = value;
+      await this.#send(group, call, earlier).then(
+        result.resolve,
+        result.reject,
+      );
       value = turn.waiting;
     }
     this.#turns.delete(group);
   }
 
-  async #send(group: string, { call, earlier }: Value): Promise<SendResult> {
+  async #send(
+    group: string,
+    call: Call,
+    earlier?: Promise<void>,
+  ): Promise<SendResult> {
     if (earlier) await unlessAborted(earlier, call.signal);
     call.signal?.throwIfAborted();
     await this.#endDoubt(group, call.signal);

@@ -131,6 +131,9 @@ export interface GroupPublishOptions extends PublishOptions {
    * resolves with `dropped: true`. So you need not await each call. A later
    * `publish` without `latest` to the same group waits for both values.
    *
+   * In Cloudflare Workers, no call waits for another. There, await each call to
+   * keep the order.
+   *
    * Combining `latest` with `id` or `{ protobuf }` causes a `TypeError`.
    */
   latest?: boolean;

@@ -26,6 +26,13 @@ const ATTEMPT_MS_MIN = 5_000;
 const ATTEMPT_MS_MAX = 30_000;
 
 /**
+ * Replaces `ATTEMPT_MS_MIN` once an attempt has run out of time. `fetch` does not
+ * reveal when it has connected, and that alone takes over 5 seconds if the first
+ * name server is silent. Node.js stops connecting after 10.
+ */
+const PATIENT_ATTEMPT_MS_MIN = 10_000;
+
+/**
  * An attempt also gets the time that its request and its response need at this
  * speed. So a slow link works, but a response that trickles is given up.
  */
@@ -91,6 +98,8 @@ interface Setback {
   cause?: unknown;
   mayHaveRun: boolean;
   retryAfterMs?: number;
+  /** True if the attempt has run out of time. */
+  isLate?: boolean;
 }
 
 type Outcome = Reply | RefusedError | Setback;
@@ -150,6 +159,7 @@ export class Rest {
     let { identity } = call;
     let isInDoubt = identity !== undefined;
     let setback = NO_SLOT;
+    let attemptMsMin = ATTEMPT_MS_MIN;
     for (let failures = 0; ; failures++) {
       const endsAt = deadline + ATTEMPT_MS_MIN;
       const slot = slots ? await slots.take(endsAt, signal) : AT_ONCE;
@@ -168,7 +178,8 @@ export class Rest {
         }
         call.onAttempt?.(identity);
         const attempt = { ...call, identity };
-        outcome = await this.#attempt(url, attempt, deadline, slot.leftMs);
+        const limits = { min: attemptMsMin, max: slot.leftMs };
+        outcome = await this.#attempt(url, attempt, deadline, limits);
       } finally {
         slots?.release(outcome !== undefined && !("problem" in outcome));
       }
@@ -180,6 +191,7 @@ export class Rest {
       }
 
       setback = outcome;
+      if (setback.isLate) attemptMsMin = PATIENT_ATTEMPT_MS_MIN;
       if (setback.mayHaveRun && !isRead) isInDoubt = true;
       const remainingMs = deadline - performance.now();
       if (remainingMs <= 0) break;
@@ -236,7 +248,7 @@ export class Rest {
     url: string,
     { method, body, headers, identity, signal }: Call,
     deadline: number,
-    attemptMsMax: number,
+    limitsMs: { min: number; max: number },
   ): Promise<Outcome> {
     const token = await this.access.sign({ aud: url }, TOKEN_SECONDS);
     signal?.throwIfAborted();
@@ -245,7 +257,11 @@ export class Rest {
     this.#options.set(method, options);
     const onAbort = () => abort.abort();
     const remainingMs = deadline - performance.now();
-    const attemptMs = Math.min(attemptMsOf(remainingMs), attemptMsMax);
+    const attemptMs = Math.min(
+      Math.max(remainingMs / 2, limitsMs.min),
+      limitsMs.max,
+      ATTEMPT_MS_MAX,
+    );
     const onLate = () => abort.abort(new Error("no response in time"));
     // `fetch` does not reveal how far an upload has come.
     const slowUploadMs = byteLength(body ?? "") / SLOW_BYTES_PER_MS;
@@ -279,7 +295,7 @@ export class Rest {
       // This is how the `fetch` of Next.js says that a page is not static.
       if (error?.digest) throw error;
       if (isForbiddenByRuntime(error)) throw error;
-      return setbackOf(error, method);
+      return { ...setbackOf(error, method), isLate: abort.signal.aborted };
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", onAbort);
@@ -365,10 +381,6 @@ function optionsFor(url: string, method: string): RequestInit {
     void new Request(url, options);
     return options;
   }
-}
-
-function attemptMsOf(remainingMs: number): number {
-  return Math.min(Math.max(remainingMs / 2, ATTEMPT_MS_MIN), ATTEMPT_MS_MAX);
 }
 
 /** Like `response.text()`, but reports each chunk, if the runtime has streams. */

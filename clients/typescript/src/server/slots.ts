@@ -8,6 +8,7 @@
  * have at first.
  */
 import { deferred, within } from "../base/async.js";
+import { isWorkerd } from "./workerd.js";
 
 const SLOTS_MAX = 100;
 
@@ -22,6 +23,7 @@ export interface Slot {
 export const AT_ONCE: Slot = { excusedMs: 0, leftMs: Infinity };
 
 export class Slots {
+  /** workerd limits connections itself. */
   #free = isWorkerd() ? Infinity : SLOTS_MAX;
   #answeredAt = -Infinity;
   /** Each function hands a slot to a waiting call. */
@@ -73,12 +75,4 @@ export class Slots {
     this.#waiting.delete(grant);
     grant();
   }
-}
-
-/**
- * workerd limits connections itself. It also drops the unfinished calls of a
- * request that has ended, so their slots would never be released.
- */
-function isWorkerd(): boolean {
-  return globalThis.navigator?.userAgent === "Cloudflare-Workers";
 }
