@@ -20,12 +20,12 @@ const ROLES = FAQ.prose.match(/webpubsub\.\w+\.(room|draft)\.7/g);
 const AsyncFunction = (async () => {}).constructor;
 
 /** Starts a gateway, the worker, and Ada's browser. `seen` has the JSON of each message in her room. */
-async function setUp(t, code = WORKER) {
+async function setUp(t) {
   const reader = await Reader.start(t);
   const gateway = await Gateway.start(t, { disk: true });
   const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 240 });
   await installClient(reader.folder);
-  await reader.paste("worker.mjs", code);
+  await reader.paste("worker.mjs", WORKER);
   const env = { ONCEWIRE_CONNECT: gateway.connectionString };
   const startWorker = () => reader.runPrinted("exec node worker.mjs", { env });
   const worker = startWorker();
@@ -74,13 +74,9 @@ test("the room gets only checked messages, and the browser can't go round the wo
 });
 
 test("messages arrive once and in order, although the worker and the gateway are killed", async (t) => {
-  // The killed worker's job returns only when its lease has ended.
-  const settings = "ordered: true, ackWaitSeconds: 3, deliveriesMax: 100";
-  const code = WORKER.replace("ordered: true", settings);
-  const { gateway, worker, startWorker, seen, say, sees } = await setUp(
-    t,
-    code,
-  );
+  const { gateway, hub, worker, startWorker, seen, say, sees } = await setUp(t);
+  // The killed worker's job holds up its group until the lease has ended.
+  assert.ok((await hub.getSubscription("check")).ackWaitSeconds <= 2);
   const texts = Array.from({ length: 60 }, (_, index) => `line ${index}`);
   const calls = texts.slice(0, 30).map(say);
   await until("some messages", () => seen.length >= 5);
