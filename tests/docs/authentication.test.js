@@ -122,6 +122,19 @@ test("the browser's sample connects through the token endpoint", async (t) => {
   ]);
 });
 
+test("the sample for CSRF sends the page's token", async (t) => {
+  addUser("cat");
+  globalThis.document = { querySelector: () => ({ content: "secret" }) };
+  t.after(() => delete globalThis.document);
+  t.mock.method(globalThis, "fetch", (_, { headers }) =>
+    headers["X-CSRFToken"] === "secret"
+      ? tokens.POST(requestOf("cat"))
+      : new Response(null, { status: 403 }),
+  );
+  const { getUrl } = await sample("csrf.mjs", "X-CSRFToken");
+  assert.equal((await start(t, getUrl)).userId, "cat");
+});
+
 test("a 403 of the token endpoint stops the client, and a 401 does not", async (t) => {
   await assert.rejects(openTab(t, "nobody"), DENIED);
 

@@ -265,7 +265,9 @@ export class OncewireClient {
     }
     this.#parts.allowUnread();
     const { groups, reporter, router } = this.#parts;
-    if (groups.hasHandles(name)) reporter.onGroupOpenedAgain(name);
+    if (groups.hasHandles(name)) {
+      reporter.onReadAgain(`group(${JSON.stringify(name)})`);
+    }
     return openGroup(groups, name, options, (frame, gaps) =>
       router.toGroupMessage(frame, gaps),
     );
@@ -422,6 +424,8 @@ export class OncewireClient {
    * ```
    */
   messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
+    const { inbox, reporter } = this.#parts;
+    if (inbox.hasLoop) reporter.onReadAgain("messages()");
     // The store, which may have gaps of the previous client, is read by then.
     this.#lifecycle
       .whenStarted()
@@ -464,6 +468,8 @@ export class OncewireClient {
    *
    * @throws {@link RefusedError} if the call fails. After the code
    * `InternalServerError`, you may try again with the same `id`.
+   * @throws {@link SessionLostError} if the session ends first. An `id` lasts
+   * only one session, so a repeated call may run the handler again.
    *
    * @example
    * ```ts

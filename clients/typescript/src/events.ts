@@ -64,17 +64,23 @@ export class Events {
     console.warn(`oncewire-client: ${warning}`);
   }
 
-  emit<Name extends EventName>(name: Name, event: ClientEvents[Name]): void {
+  /** Returns what the listeners have returned. */
+  emit<Name extends EventName>(
+    name: Name,
+    event: ClientEvents[Name],
+  ): unknown[] {
+    const results = [];
     if (name === "connected" || name === "renewed") this.#logged.clear();
     if (name === "error" && !this.hasListener(name)) this.#log(event);
     for (const listener of this.#listeners.get(name) ?? []) {
       try {
-        listener(event);
+        results.push(listener(event));
       } catch (error) {
         if (name === "error") this.#log(error);
         else this.emit("error", error as Error);
       }
     }
+    return results;
   }
 
   /**

@@ -1,4 +1,5 @@
 /** Calls the hub's event handler. */
+import { SessionLostError } from "./base/errors.js";
 import { randomId, reasonOf } from "./base/host.js";
 import type { InvokeOptions, InvokeResult } from "./options.js";
 import type { Requests } from "./requests/requests.js";
@@ -34,6 +35,11 @@ export async function invoke(
   signal?.addEventListener("abort", cancel);
   try {
     return invokeResult(await request.result.promise);
+  } catch (error) {
+    if (!(error instanceof SessionLostError)) throw error;
+    throw new SessionLostError(
+      "If you repeat the call, the event handler may run again, even with the same id",
+    );
   } finally {
     signal?.removeEventListener("abort", cancel);
   }

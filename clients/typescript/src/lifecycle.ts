@@ -5,6 +5,7 @@ import {
   AccessDeniedError,
   ClosedError,
   HandshakeError,
+  InsecureUrlError,
   SessionLostError,
 } from "./base/errors.js";
 import { type ClientUrl, isPage } from "./link/client_url.js";
@@ -449,6 +450,10 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
 
   onUrlError(error: Error): void {
     if (this.#isToldToStop) return;
+    if (error instanceof InsecureUrlError && !this.#hasAttached) {
+      this.#started.reject(error);
+      return void this.#stop(true).catch(ignore);
+    }
     if (error instanceof AccessDeniedError) {
       this.#denial = error;
       this.#stop(false).catch(ignore);

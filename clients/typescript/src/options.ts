@@ -35,7 +35,8 @@ export interface ClientOptions {
    * as a JSON string.
    *
    * In a browser, return `fetch(route, { method: "POST" })`. Don't use GET,
-   * because a cache may answer with the URL of a user who has signed out.
+   * because a cache may answer with the URL of a user who has signed out. If
+   * your framework checks for CSRF, send its token in a header.
    *
    * The client calls `getUrl` in `start`, for each new session, and to refresh
    * the token. While attempts to resume the session keep failing, the client
@@ -47,10 +48,11 @@ export interface ClientOptions {
    *   A 403 with an HTML page may come from a firewall, so such answers stop
    *   the client only after 60 seconds.
    * - After an exception, another error status or an HTML page, the client
-   *   calls `getUrl` again.
+   *   calls `getUrl` again. If its token has expired, and it has got only 401
+   *   for 60 seconds, it also closes its socket until it gets a URL.
    * - An error with the code `ERR_INVALID_URL`, also as the `cause` of another
    *   error, makes `start` reject. So does SvelteKit's error for a relative URL
-   *   on the server.
+   *   on the server, and a `ws://` URL that an https page may not open.
    */
   getUrl(): UrlResult | Promise<UrlResult>;
   /**

@@ -162,6 +162,7 @@ export class Parts {
     return new Renewal({
       askForUrl: () => this.urls.ask(),
       swap: () => this.connection.swap(),
+      closeSocket: (reason) => this.connection.closeSocket(reason),
       nextRequestId: () => this.requests.nextId,
       onRenewed: (url, frame) => {
         const { groups = [], removals } = frame;

@@ -2,6 +2,7 @@
  * Tells the application whether the client has a socket, and what it has missed.
  * It keeps a short swap of sockets for a renewal to itself.
  */
+import { isThenable } from "./base/async.js";
 import type { Events } from "./events.js";
 import type { Gap } from "./groups/gaps.js";
 import { type SocketEnd, WOKEN } from "./link/connection.js";
@@ -21,8 +22,8 @@ export class Reporter {
   /** Why the last socket or attempt ended, if any has. */
   #lastReason: string | undefined;
   #hasConnected = false;
-  /** True while the listeners of any `connected` but the first are running. */
-  #isReconnecting = false;
+  /** Above 0 while listeners of any `connected` but the first run or await. */
+  #runningListeners = 0;
   #hasWarnedOfReopening = false;
 
   constructor(events: Events) {
@@ -45,10 +46,13 @@ export class Reporter {
     const isSwap = this.#swapTimer !== undefined && event.resumed;
     this.setStatus("connected");
     if (isSwap) return;
-    this.#isReconnecting = this.#hasConnected;
-    this.#events.emit("connected", event);
-    this.#isReconnecting = false;
+    const weight = this.#hasConnected ? 1 : 0;
     this.#hasConnected = true;
+    this.#runningListeners += weight;
+    const pending = this.#events.emit("connected", event).filter(isThenable);
+    const onDone = () => (this.#runningListeners -= weight);
+    if (pending.length === 0) onDone();
+    else void Promise.all(pending).finally(onDone);
   }
 
   onEnd(end: SocketEnd): void {
@@ -72,12 +76,12 @@ export class Reporter {
     return this.#events.emitAndWait("gap", gap);
   }
 
-  /** Warns if a listener of `connected` opens a group that is open already. */
-  onGroupOpenedAgain(group: string): void {
-    if (!this.#isReconnecting || this.#hasWarnedOfReopening) return;
+  /** Warns if a listener of `connected` makes a `call` whose loop runs already. */
+  onReadAgain(call: string): void {
+    if (this.#runningListeners === 0 || this.#hasWarnedOfReopening) return;
     this.#hasWarnedOfReopening = true;
     console.warn(
-      `oncewire-client: a listener of "connected" has opened the group ${JSON.stringify(group)} again, so you get its messages twice. Handles survive reconnects: call client.group() once, outside the listener`,
+      `oncewire-client: a listener of "connected" has called client.${call} again, so you get its messages twice. Loops survive reconnects: make that call once, outside the listener`,
     );
   }
 

@@ -478,6 +478,45 @@ test('a group that a listener of "connected" opens again causes one warning', as
   assert.match(warn.mock.calls[0].arguments[0], /"connected".*twice/);
 });
 
+for (const [name, [counts, listenerOf]] of Object.entries({
+  "at once causes one warning": [
+    [0, 1, 1],
+    (client) => () => void client.messages().next(),
+  ],
+  "after an await causes one warning": [
+    [0, 1, 1],
+    (client) => async () => {
+      await Promise.resolve();
+      await client.messages().next();
+    },
+  ],
+  "in place of the last causes no warning": [
+    [0, 0, 0],
+    (client, loop) => () => {
+      void loop?.return();
+      loop = client.messages();
+      void loop.next();
+    },
+  ],
+})) {
+  test(`a loop that a listener of "connected" starts ${name}`, async (t) => {
+    const scene = await sceneOf(t);
+    const warn = t.mock.method(console, "warn", () => {});
+    const client = await scene.start();
+    client.on("connected", listenerOf(client));
+    for (const count of counts) {
+      await scene.offline();
+      assert.equal(warn.mock.callCount(), count);
+    }
+    // Two loops are fine if no listener starts them.
+    void client.messages().next();
+    assert.equal(warn.mock.callCount(), counts.at(-1));
+    for (const { arguments: texts } of warn.mock.calls) {
+      assert.match(texts[0], /"connected".*messages\(\).*twice/);
+    }
+  });
+}
+
 for (const way of ["handle", "join", "consumer"]) {
   for (const cause of ["a refresh", "a new session"]) {
     test(`no leave follows a permission that ${cause} has lost: ${way}`, async (t) => {

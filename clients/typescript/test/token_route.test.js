@@ -6,9 +6,11 @@ import { memoryStore, OncewireClient } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
 import { Gateway } from "../../../tests/tools/js/gateway.js";
+import { OncewireClient as BrowserClient } from "../dist/browser.js";
 import { stopClock } from "./support/clock.js";
 import {
   clientOf,
+  collect,
   CONFIG,
   connect,
   IS_FULL_SIZE,
@@ -186,6 +188,115 @@ if (IS_FULL_SIZE) {
     assert.ok(lastedMs >= 60_000);
   });
 }
+
+for (const status of [403, 419, 422, 500]) {
+  test(`the first ${status} with HTML ${status < 500 ? "names" : "does not name"} CSRF`, async (t) => {
+    const client = clientWith(t, [() => respond(status)]);
+    await within("the start", client.start());
+    assert.equal(/CSRF/.test(client.events.error[0].message), status < 500);
+  });
+}
+
+const unauthorized = () => respond(401, "", "text/plain");
+
+/**
+ * Starts a client with a token for an hour. After `ageSeconds`, its route gives `answers`, 30 s apart, and from then
+ * on 401 while the clock stands still. The route works again once `client.answers` is empty.
+ */
+async function failAfter(t, ageSeconds, answers, options) {
+  const advance = stopClock(t);
+  const client = clientWith(t, [], options);
+  await within("the start", client.start());
+  advance(ageSeconds);
+  const rest = Array(100).fill(unauthorized);
+  const timed = answers.map((answer) => () => {
+    advance(30);
+    return answer();
+  });
+  client.answers = [...timed, ...rest];
+  // A refresh need not wait for the pause between two attempts.
+  while (client.answers.length > rest.length) {
+    const count = client.events.error.length;
+    client.refreshToken().catch(() => {});
+    await until("the failure", () => client.events.error.length > count);
+  }
+  return client;
+}
+
+describe("a route that answers 401", () => {
+  for (const [name, answer] of Object.entries({
+    text: unauthorized,
+    HTML: () => respond(401),
+  })) {
+    test(`with ${name} for a minute suspends a client whose token has expired, until the next login`, async (t) => {
+      const group = `secret-${name}`;
+      const client = await failAfter(t, 3_600, Array(3).fill(answer), {
+        claims: { groups: [group] },
+      });
+      const messages = collect(client);
+      assert.equal(client.status, "reconnecting");
+      assert.match(client.events.disconnected[0].reason, /expired.*401/);
+
+      await hub.publish(group, { text: "later" });
+      const { length } = client.answers;
+      await until("more calls", () => client.answers.length < length - 2);
+      assert.deepEqual([client.status, messages], ["reconnecting", []]);
+
+      client.answers = [];
+      await until("the message", () => messages.length === 1);
+      assert.deepEqual(client.events.sessionLost, []);
+    });
+  }
+
+  const threeTimes = (answer) => Array(3).fill(answer);
+  for (const [name, [ageSeconds, answers]] of Object.entries({
+    "while the token is valid": [3_000, threeTimes(unauthorized)],
+    "for less than a minute": [3_600, [unauthorized, unauthorized]],
+    "between other failures": [
+      3_600,
+      [unauthorized, unauthorized, () => respond(503), unauthorized],
+    ],
+    "after a portal's pages": [3_600, threeTimes(() => respond(200))],
+  })) {
+    test(`${name} leaves the socket open`, async (t) => {
+      const client = await failAfter(t, ageSeconds, answers);
+      await within("the ack", client.publish("g", { text: "" }));
+      assert.deepEqual(client.events.disconnected, []);
+    });
+  }
+
+  test("closes a browser's socket too, which can't be dropped", async (t) => {
+    const close = t.mock.method(WebSocket.prototype, "close").mock;
+    const advance = stopClock(t);
+    let getUrl = sign;
+    const client = new BrowserClient({ getUrl: () => getUrl() });
+    t.after(() => client.close());
+    client.on("error", () => {});
+    await within("the start", client.start());
+    getUrl = () => {
+      advance(3_600);
+      return unauthorized();
+    };
+    client.refreshToken().catch(() => {});
+    await until("the close frame", () => close.callCount() === 1);
+    assert.notEqual(close.calls[0].arguments[0], 1000);
+  });
+});
+
+test("a ws:// URL that an https page may not open ends the start, and names the cure", async (t) => {
+  t.mock.method(globalThis, "WebSocket", function refuse() {
+    throw new DOMException("The operation is insecure.", "SecurityError");
+  });
+  const logs = ["error", "warn"].map((name) => t.mock.method(console, name));
+  const client = new BrowserClient({ getUrl: sign });
+  t.after(() => client.close());
+  await assert.rejects(within("the start", client.start()), {
+    name: "TypeError",
+    message: /ws:\/\/.*option endpoint/,
+  });
+  assert.equal(client.status, "closed");
+  for (const { mock } of logs) assert.equal(mock.callCount(), 0);
+});
 
 const INVALID = {
   "the error itself": async () => new URL("/api/url"),

@@ -1,6 +1,9 @@
 const REFUSED = Symbol.for("oncewire-client.RefusedError");
 const UNKNOWN = Symbol.for("oncewire-client.OutcomeUnknownError");
 
+const REPEAT_ADVICE =
+  "A repeat may take effect twice, unless it publishes a message with an id, which the hub remembers for 5 minutes by default (message_id_window_seconds)";
+
 /**
  * The gateway has refused a request, or has ended a worker. The library also
  * throws this error for a request that the gateway would have refused. The
@@ -39,12 +42,9 @@ export class RefusedError extends Error {
   constructor(
     /**
      * The gateway's name for the error, such as `Forbidden`, `BadRequest`,
-     * `PayloadMismatch`, `Compacted` or `Stale`. The library adds two codes:
-     *
-     * - `NotAGateway`: `Hub` got a response from something else, such as a
-     *   proxy.
-     * - `Expired`: the `ttlSeconds` of a publish ran out before the client sent
-     *   the message.
+     * `PayloadMismatch`, `Compacted`, `Stale` or `Expired`. The library adds the
+     * code `NotAGateway`, if `Hub` got a response from something else, such as a
+     * proxy.
      */
     readonly code: string,
     message: string,
@@ -60,9 +60,10 @@ export class RefusedError extends Error {
 }
 
 /**
- * The request may or may not have taken effect. Repeat the request only if it
- * has a message id. The id prevents a duplicate only while the hub remembers
- * it: by default for 5 minutes (the setting `message_id_window_seconds`).
+ * The request may or may not have taken effect. A repeat may take effect
+ * twice, unless it publishes a message with an id. The id prevents a duplicate
+ * only while the hub remembers it: by default for 5 minutes (the setting
+ * `message_id_window_seconds`). The `id` of an `invoke` lasts only one session.
  *
  * `OncewireClient` throws this error if the gateway answers `AlreadyUsed`. The
  * gateway has then executed a request with the same ack id (request number),
@@ -100,11 +101,12 @@ export class OutcomeUnknownError extends Error {
   }
 
   /** @internal */
-  constructor(problem: string, options?: { cause?: unknown }) {
-    super(
-      `${problem.replace(/\.$/, "")}. Send a message again only if it has an id, which the hub remembers for 5 minutes by default (message_id_window_seconds)`,
-      options,
-    );
+  constructor(
+    problem: string,
+    options?: { cause?: unknown },
+    advice = REPEAT_ADVICE,
+  ) {
+    super(`${problem.replace(/\.$/, "")}. ${advice}`, options);
     Object.defineProperty(this, UNKNOWN, { value: true });
   }
 }
@@ -138,9 +140,11 @@ export class SessionLostError extends OutcomeUnknownError {
   override readonly name = "SessionLostError";
 
   /** @internal */
-  constructor() {
+  constructor(advice?: string) {
     super(
       "the session ended, and the request may or may not have taken effect",
+      undefined,
+      advice,
     );
   }
 }
@@ -311,6 +315,19 @@ export class AccessDeniedError extends Error {
   /** @internal */
   constructor() {
     super("getUrl has denied access");
+  }
+}
+
+/**
+ * The browser blocks the client URL as mixed content.
+ *
+ * @internal
+ */
+export class InsecureUrlError extends TypeError {
+  constructor() {
+    super(
+      "an https page can't open a ws:// URL. Pass the gateway's https address to hub.clientUrl, as the option endpoint",
+    );
   }
 }
 

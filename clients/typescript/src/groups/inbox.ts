@@ -180,6 +180,8 @@ interface Loop {
   readonly unfinished: Map<Entry, Message>;
   /** True if to finish a message marks it as processed. */
   readonly acknowledges: boolean;
+  /** Aborted as soon as the application ends the loop. */
+  readonly signal: AbortSignal;
 }
 
 export interface InboxOwner {
@@ -269,6 +271,11 @@ export class Inbox {
     for (const [group, number] of stored.list(LEFT_KEY_PREFIX)) {
       this.#left.set(group, number);
     }
+  }
+
+  /** True while the application iterates over `messages()`. */
+  get hasLoop(): boolean {
+    return [...this.#loops].some(({ signal }) => !signal.aborted);
   }
 
   /** True if the next read will report that messages are gone. */
@@ -412,7 +419,7 @@ export class Inbox {
       throw new MessagesDroppedError();
     }
     const feed = new Feed<Message>();
-    const loop: Loop = { feed, unfinished: new Map(), acknowledges };
+    const loop: Loop = { feed, unfinished: new Map(), acknowledges, signal };
     this.#loops.add(loop);
     signal.addEventListener("abort", () => this.#wake());
     try {

@@ -200,6 +200,12 @@ export class Connection {
     if (this.#attempt) this.#drop(this.#attempt, reason);
   }
 
+  /** Like `restart`, but a browser's close frame waits for no other socket. */
+  closeSocket(reason: string): void {
+    this.restart(reason);
+    this.#closeAbandoned();
+  }
+
   /**
    * Opens a socket of its own, and with `closeCode` closes it at once. Returns
    * the code with which it has ended, or nothing if it has failed or timed out.

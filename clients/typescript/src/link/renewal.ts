@@ -4,19 +4,22 @@
  * socket is swapped for that. `RenewalSchedule` says when to ask for one.
  */
 import { type Deferred, deferred } from "../base/async.js";
+import { msSince } from "../base/clock.js";
 import { HandshakeError } from "../base/errors.js";
 import type { RenewedFrame } from "../wire/frames.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "../wire/socket.js";
 import type { ClientUrl } from "./client_url.js";
 import type { SocketEnd } from "./connection.js";
 import { RenewalSchedule } from "./renewal_schedule.js";
-import { isDoubtful } from "./token_route.js";
+import { isDoubtful, isLoggedOut } from "./token_route.js";
 
 export interface RenewalOwner {
   /** Calls `getUrl`, and passes its result to `offer`. */
   askForUrl(): Promise<unknown>;
   /** Resumes the session on a second socket. */
   swap(): void;
+  /** Closes the socket, and keeps the session. */
+  closeSocket(reason: string): void;
   /** The id that the next request will get. */
   nextRequestId(): number;
   /** The session has the token of `url`. */
@@ -222,10 +225,22 @@ export class Renewal {
     } catch (error) {
       // The retries of a renewal that is due can be a minute apart.
       if (isDoubtful(error)) void this.check();
+      if (isLoggedOut(error)) this.#giveUpExpiredToken();
       this.#failure = { error };
       this.#owner.onError(error as Error);
       return false;
     }
+  }
+
+  /**
+   * By default, the gateway lets a session outlast its token. A user whose login
+   * has ended would read on, so the next resume waits for `getUrl`.
+   */
+  #giveUpExpiredToken(): void {
+    const { readAt, lifeMs } = this.#accepted!;
+    if (msSince(readAt) < lifeMs) return;
+    this.#isUsable = false;
+    this.#owner.closeSocket("the token has expired, and getUrl gets only 401");
   }
 
   async #renew(): Promise<boolean> {

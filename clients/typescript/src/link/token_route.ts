@@ -28,16 +28,38 @@ const DENIAL_MS = 60_000;
  */
 const GAP_MS_MAX = 10_000;
 
-/** Something has answered with a page, perhaps in the application's place. */
-class HtmlError extends Error {
-  constructor(readonly status: number) {
-    super(`getUrl got an HTML page with the status ${status}`);
+/** A deploy can cause a 401 for a while. After this long, the login has ended. */
+const LOGGED_OUT_MS = 60_000;
+
+/** How Django, Laravel and Rails refuse a POST without their CSRF token. */
+const CSRF_STATUSES = [403, 419, 422];
+
+/** The route, or something in its place, has answered without a URL. */
+class RouteError extends Error {
+  /** True if there has been nothing but 401 for `LOGGED_OUT_MS`. */
+  isLoggedOut = false;
+
+  constructor(
+    readonly status: number,
+    isPage: boolean,
+  ) {
+    const page = isPage ? "an HTML page with " : "";
+    const hint =
+      isPage && CSRF_STATUSES.includes(status)
+        ? ". If your framework checks for CSRF, getUrl must send the CSRF token"
+        : "";
+    super(`getUrl got ${page}the status ${status}${hint}`);
   }
 }
 
 /** True for a 403 with HTML, which is a denial only if it lasts. */
 export function isDoubtful(error: unknown): boolean {
-  return error instanceof HtmlError && error.status === 403;
+  return error instanceof RouteError && error.status === 403;
+}
+
+/** See `RouteError.isLoggedOut`. */
+export function isLoggedOut(error: unknown): boolean {
+  return error instanceof RouteError && error.isLoggedOut;
 }
 
 /** How many causes of an error are examined. They can form a cycle. */
@@ -69,6 +91,8 @@ export class TokenRoute {
    * `performance.now` of the last one.
    */
   #doubt: { ms: number; at: number } | undefined;
+  /** The `performance.now` of the first of the latest 401s in a row. */
+  #unauthorizedAt: number | undefined;
 
   constructor(options: UrlSource) {
     this.#options = options;
@@ -82,8 +106,16 @@ export class TokenRoute {
     try {
       const text = await textOf(await this.#options.getUrl());
       this.#doubt = undefined;
+      this.#unauthorizedAt = undefined;
       return text;
     } catch (error) {
+      if (error instanceof RouteError && error.status === 401) {
+        const now = performance.now();
+        this.#unauthorizedAt ??= now;
+        error.isLoggedOut = now - this.#unauthorizedAt >= LOGGED_OUT_MS;
+      } else {
+        this.#unauthorizedAt = undefined;
+      }
       if (isDoubtful(error)) this.#addDoubt();
       else this.#doubt = undefined;
       throw error;
@@ -115,9 +147,9 @@ async function textOfResponse(response: Response): Promise<string> {
   if (ok && /^(ws|http)s?:\/\//i.test(body)) return body;
   // Some frameworks send a route's result as JSON.
   if (ok && /^(".*"|null)$/.test(body)) return textOf(JSON.parse(body));
-  if (isHtml(response, body)) throw new HtmlError(status);
+  if (isHtml(response, body)) throw new RouteError(status, true);
   if (status === 403) throw new AccessDeniedError();
-  if (!ok) throw new Error(`getUrl got the status ${status}`);
+  if (!ok) throw new RouteError(status, false);
   return body;
 }
 

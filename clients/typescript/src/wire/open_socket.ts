@@ -1,8 +1,22 @@
 /** Sockets on the standard `WebSocket` class. */
+import { InsecureUrlError } from "../base/errors.js";
 import { CLOSE_TO_RESUME, type OpenSocket } from "./socket.js";
 
+/**
+ * Only the browser knows whether it allows `ws://`. It does for localhost, and
+ * under the policy `upgrade-insecure-requests`.
+ */
+function newWebSocket(url: string, subprotocol: string): WebSocket {
+  try {
+    return new WebSocket(url, subprotocol);
+  } catch (error) {
+    const isBlocked = (error as Error).name === "SecurityError";
+    throw isBlocked && url.startsWith("ws:") ? new InsecureUrlError() : error;
+  }
+}
+
 export const openSocket: OpenSocket = (url, subprotocol, listener) => {
-  const socket = new WebSocket(url, subprotocol);
+  const socket = newWebSocket(url, subprotocol);
   let receivedBytes = 0;
   let closeCode: number | undefined;
   function close(code: number): void {
