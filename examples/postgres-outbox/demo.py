@@ -92,11 +92,11 @@ def expect_published(*expected):
     expect("the published orders", names, list(expected))
 
 
-def let_an_hour_pass():
-    """Backdates the batch, so that it is older than the gateway's window of five
-    minutes.
-    """
-    database.execute("UPDATE outbox SET first_sent = first_sent - interval '1 hour'")
+def let_time_pass(interval):
+    """Backdates the batch. In oncewire.toml, the gateway remembers it for a day."""
+    database.execute(
+        "UPDATE outbox SET first_sent = first_sent - %s::interval", [interval]
+    )
 
 
 def rollback():
@@ -190,15 +190,25 @@ def lost_claim():
     stop(relay)
 
 
+def short_outage():
+    print("The relay is killed before a publish, and is down for an hour.")
+    commit_orders("beans")
+    fail_at("SIGKILL", "before-send")
+    let_time_pass("1 hour")
+    relay = start_relay()
+    expect_published("beans")
+    stop(relay)
+
+
 def long_outages():
     for point, name, remedy in [
         ("before-delete", "oil", "DELETE"),
         ("before-send", "vinegar", "UPDATE"),
     ]:
-        print(f"The relay is killed {KILLS[point]}, and is down for an hour.")
+        print(f"The relay is killed {KILLS[point]}, and is down for two days.")
         commit_orders(name)
         fail_at("SIGKILL", point)
-        let_an_hour_pass()
+        let_time_pass("2 days")
         commit_orders(f"more {name}")
         relay = start_relay(stderr=subprocess.PIPE, text=True)
         _, advice = relay.communicate(timeout=STEP_SECONDS_MAX)
@@ -290,6 +300,7 @@ SCENES = [
     killed_gateway,
     frozen_relay,
     lost_claim,
+    short_outage,
     long_outages,
     large_transactions,
     unpublishable_rows,
@@ -299,9 +310,10 @@ SCENES = [
 
 with empty_schema() as url:
     os.environ["DATABASE_URL"] = url
+    config = Path(__file__).resolve().with_name("oncewire.toml")
     with (
         psycopg.connect(url, autocommit=True) as database,
-        Sandbox(port=free_port()) as sandbox,
+        Sandbox("--config", config, port=free_port()) as sandbox,
     ):
         database.execute(Path(__file__).with_name("schema.sql").read_text())
         database.execute(

@@ -86,3 +86,7 @@ test("each sample of the tutorial is a part of the application", () => {
     "shop.test.js runs the one command",
   );
 });
+
+test("the hub remembers the ids of the outbox's rows for a day", () => {
+  assert.match(read("oncewire.toml"), /^message_id_window_seconds = 86400$/m);
+});
