@@ -1,5 +1,6 @@
 """`publish_many` splits messages into batches, and says how far it has come."""
 
+import itertools
 import pickle
 
 import pytest
@@ -11,6 +12,7 @@ from oncewire_client import (
     Refused,
     Unauthorized,
 )
+from oncewire_client._hub.response import Response
 from oncewire_client._hub.rest import Rest
 from oncewire_client._hub.transport import NoResponse
 from oncewire_client._threads import run_blocking
@@ -174,24 +176,62 @@ def delay_first_attempt(monkeypatch, admin, until_attempt):
     monkeypatch.setattr(Rest, "_attempt", delaying)
 
 
-def test_a_batch_that_arrives_after_its_first_part_is_not_published(
-    hub, admin, monkeypatch
+@pytest.mark.parametrize("until_attempt", [3, 4, 5])
+def test_a_batch_that_arrives_after_its_parts_have_begun_is_not_published(
+    hub, admin, monkeypatch, until_attempt
 ):
-    # The attempts have 10, 10, 5, 2 and 3 messages.
-    delay_first_attempt(monkeypatch, admin, until_attempt=5)
+    delay_first_attempt(monkeypatch, admin, until_attempt)
     assert hub.publish_many(numbers(10)) == 10
     assert data_in(admin, "room.1") == list(range(10))
 
 
-@pytest.mark.parametrize("until_attempt", [3, 4])
-def test_a_batch_that_arrives_before_its_first_part_is_unknown(
-    hub, admin, monkeypatch, until_attempt
+def refuse_attempts(monkeypatch, status, refused):
+    """The first attempt runs, but loses its response. Those with the numbers in
+    `refused` reach a gateway that refuses them without looking at their id.
+    """
+    attempt = Rest._attempt
+    count = itertools.count(1)
+
+    async def refusing(rest, method, *arguments):
+        number = next(count) if method == "POST" else 0
+        if number in refused:
+            return Response(status, "", {}, b'{"code":"Error.BadRequest"}')
+        response = await attempt(rest, method, *arguments)
+        if number == 1:
+            raise NoResponse(ConnectionError(), was_sent=True, is_timeout=False)
+        return response
+
+    monkeypatch.setattr(Rest, "_attempt", refusing)
+
+
+@pytest.mark.parametrize("status", [400, 409, 413])
+def test_a_published_batch_is_not_halved_because_its_retry_is_refused(
+    hub, admin, monkeypatch, status
 ):
-    delay_first_attempt(monkeypatch, admin, until_attempt)
-    error = failure_of(hub, numbers(10))
-    assert (error.published, error.unknown) == (0, 10)
-    assert isinstance(error.__cause__, OutcomeUnknown)
+    refuse_attempts(monkeypatch, status, refused={2})
+    assert hub.publish_many(numbers(10)) == 10
     assert data_in(admin, "room.1") == list(range(10))
+
+
+@pytest.mark.parametrize("count", [1, 10])
+def test_a_published_batch_is_unknown_if_all_retries_are_refused(
+    hub, admin, monkeypatch, count
+):
+    refuse_attempts(monkeypatch, 400, refused=range(2, 100))
+    error = failure_of(hub, numbers(count))
+    assert (error.published, error.unknown) == (0, count)
+    assert isinstance(error.__cause__, OutcomeUnknown)
+    assert data_in(admin, "room.1") == list(range(count))
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_refusal_is_confirmed_only_after_a_lost_request(hub, proxy, admin, is_lost):
+    losses = iter([is_lost])
+    proxy.blocks = lambda line: next(losses, False)
+    error = failure_of(hub, [*numbers(3), Message("room.1", 1, ttl_seconds=10**6)])
+    assert (error.published, error.unknown) == (3, 0)
+    assert sum(line.startswith("DELETE") for line in proxy.requests) == is_lost
+    assert data_in(admin, "room.1") == [0, 1, 2]
 
 
 def test_a_wrong_key_does_not_halve_the_batch(connect, proxy):

@@ -1,7 +1,8 @@
 """Publishes any number of messages in order, in batches that are sent one at a time."""
 
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator
+import functools
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from http import HTTPStatus
 
 from .._errors import OutcomeUnknown, PublishManyError, Refused
@@ -14,7 +15,7 @@ from .._message import (
     to_json,
 )
 from .latest import Send
-from .rest import Identity, OnAttempt, Rest
+from .rest import Identity, Rest
 
 # The gateway's limit for a transaction, and its default limit for a body.
 BATCH_MESSAGES_MAX = 100
@@ -27,6 +28,8 @@ HALVING_STATUSES = (
     HTTPStatus.CONFLICT,
     HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
 )
+# No connection has this id, so a DELETE does nothing but use up its identity.
+IDLE_PATH = "groups/none/connections/none"
 
 
 class Entry:
@@ -79,47 +82,50 @@ class BatchPublisher:
             raise PublishManyError(self._published, self._unknown, reason) from error
         return self._published
 
-    async def _publish_batch(
-        self, batch: list[Entry], inherited: Identity | None = None
-    ) -> None:
-        """The gateway does not remember a 413, so an unanswered attempt of such a batch
-        may still run. The first half then inherits the batch's identity, with which only
-        one of the two can run. Until that half is published, the batch is unknown.
-        """
-        identities: list[Identity | None] = []
+    async def _publish_batch(self, batch: list[Entry]) -> None:
         try:
-            await self._send(batch, inherited, identities.append)
+            await self._send(batch)
         except OutcomeUnknown:
-            self._unknown = max(self._unknown, len(batch))
+            self._unknown = len(batch)
             raise
         except Refused as error:
-            is_too_large = error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
-            if inherited and (len(batch) == 1 or not is_too_large):
-                raise OutcomeUnknown(f"a part of a repeated batch: {error}") from error
             if len(batch) == 1 or error.status not in HALVING_STATUSES:
                 raise
-            # Only an attempt that may have run passes its identity on to the next.
-            if is_too_large and identities.count(identities[-1]) > 1:
-                inherited = identities[-1]
-                self._unknown = max(self._unknown, len(batch))
         else:
             self._published += len(batch)
-            self._unknown = 0
             return
         half = len(batch) // 2
-        await self._publish_batch(batch[:half], inherited)
+        await self._publish_batch(batch[:half])
         await self._publish_batch(batch[half:])
 
-    async def _send(
-        self, batch: list[Entry], identity: Identity | None, on_attempt: OnAttempt
+    async def _send(self, batch: list[Entry]) -> None:
+        send = self._plain_send(batch[0].message) if len(batch) == 1 else None
+        if send is None:
+            body = BODY % b",".join(entry.json() for entry in batch)
+            send = functools.partial(self._rest.send, "POST", ":transaction", body)
+        identities: list[Identity | None] = []
+        try:
+            await send(on_attempt=identities.append)
+        except Refused as error:
+            # Only an attempt that may have run passes its identity on to the next.
+            is_in_doubt = identities.count(identities[-1]) > 1
+            if not is_in_doubt or error.status not in HALVING_STATUSES:
+                raise
+            await self._confirm_refusal(send, identities[-1], error)
+
+    async def _confirm_refusal(
+        self, send: Send, identity: Identity | None, refusal: Refused
     ) -> None:
-        if len(batch) == 1 and (send := self._plain_send(batch[0].message)):
-            await send(identity=identity, on_attempt=on_attempt)
-            return
-        body = BODY % b",".join(entry.json() for entry in batch)
-        await self._rest.send(
-            "POST", ":transaction", body, identity=identity, on_attempt=on_attempt
-        )
+        """A gateway may refuse a batch without looking at its identity, so an unanswered
+        attempt could be published besides the halves. Raises `refusal` once that is
+        impossible, and returns if the batch is published.
+        """
+        if await _is_accepted(self._rest.send("DELETE", IDLE_PATH, identity=identity)):
+            raise refusal
+        # An attempt has used the identity, so a retry gets that attempt's response.
+        if not await _is_accepted(send(identity=identity)):
+            text = f"an unanswered attempt may have run before this refusal: {refusal}"
+            raise OutcomeUnknown(text) from refusal
 
     def _plain_send(self, message: Message) -> Send | None:
         """A plain send takes larger data than a transaction. But it can't carry all
@@ -129,6 +135,14 @@ class BatchPublisher:
             return self._prepare_send(message)
         except TypeError, ValueError:
             return None
+
+
+async def _is_accepted(sending: Awaitable[object]) -> bool:
+    try:
+        await sending
+    except Refused:
+        return False
+    return True
 
 
 def _batches(messages: Iterator[Message]) -> Iterator[list[Entry]]:
