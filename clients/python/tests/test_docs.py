@@ -13,6 +13,7 @@ import postgres
 import psycopg
 import pytest
 from malformed import publish_malformed
+from mock_server import MockServer
 from oncewire_client import Hub, Message
 from support import (
     BINARY,
@@ -361,3 +362,38 @@ def test_the_collector_skips_what_is_malformed(reader, tmp_path):
     with closing(sqlite3.connect(tmp_path / "fleet.db")) as database:
         rows = database.execute("SELECT time, celsius FROM readings").fetchall()
     assert rows == [(1, 20)]
+
+
+SHOPS = {
+    "Hub": """
+from oncewire_client import Hub
+hub = Hub("chat")
+
+def ship(order):
+    hub.publish("orders", {"shipped": order})
+""",
+    "AsyncHub": """
+import asyncio
+from oncewire_client import AsyncHub
+hub = AsyncHub("chat")
+
+def ship(order):
+    asyncio.run(hub.publish("orders", {"shipped": order}))
+""",
+}
+
+
+@pytest.mark.parametrize("kind", SHOPS)
+def test_the_mock_of_the_guide_to_testing_keeps_calls_from_the_gateway(
+    run, tmp_path, kind
+):
+    reader = Reader("docs/tutorials/testing.md", run, tmp_path)
+    sample = reader.block("python", "create_autospec")
+    (tmp_path / "test_shop.py").write_text(sample.replace("Hub", kind))
+    (tmp_path / "shop.py").write_text(SHOPS[kind])
+    with MockServer() as server:
+        reader.connection_string = server.connection_string
+        reader.output(".venv/bin/python -m pytest test_shop.py")
+        assert server.requests == []
+        reader.output(".venv/bin/python -c 'import shop; shop.ship(17)'")
+        assert len(server.requests) == 1

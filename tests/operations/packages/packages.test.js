@@ -326,5 +326,7 @@ describe("from a Git URL", () => {
 test("every code block of the guide is tested", () => {
   // tests/docs/samples/publishing.js runs this one, because it needs the built TypeScript client.
   GUIDE.block("js", "OncewireClient");
+  // clients/python/tests/test_docs.py runs this one.
+  GUIDE.block("python", "create_autospec");
   assert.deepEqual(GUIDE.leftOut(), []);
 });
