@@ -188,7 +188,8 @@ def test_no_message_of_another_client_stops_a_reader(device, gateway):
             assert read(reader, 1) == [data]
 
 
-def test_tls_through_a_proxy(gateway, admin, tmp_path, monkeypatch):
+@pytest.mark.parametrize("host", ["gateway.example", "gateway.example."])
+def test_tls_through_a_proxy(gateway, admin, tmp_path, monkeypatch, host):
     command = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key"
         " -out cert -subj /CN=test -addext subjectAltName=DNS:gateway.example"
@@ -197,7 +198,7 @@ def test_tls_through_a_proxy(gateway, admin, tmp_path, monkeypatch):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "cert", tmp_path / "key")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "cert"))
-    url = admin.client_url(endpoint="https://gateway.example", roles=[JOIN, SEND])
+    url = admin.client_url(endpoint=f"https://{host}", roles=[JOIN, SEND])
     tunnels = []
 
     async def copy(source, target):

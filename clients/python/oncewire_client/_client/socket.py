@@ -57,6 +57,10 @@ class Socket(ClientConnection, asyncio.BufferedProtocol):
 
 async def dial(address: str, seconds: float) -> Socket:
     host = urlsplit(address).hostname or ""
+    options: dict[str, Any] = {}
+    if address.startswith("wss:") and host.endswith("."):
+        # A certificate has the name without the dot.
+        options["server_hostname"] = host.rstrip(".")
     socket = await connect(
         address,
         # True stands for the proxy that the environment names.
@@ -71,6 +75,7 @@ async def dial(address: str, seconds: float) -> Socket:
         max_size=None,
         logger=_library_log,
         create_connection=Socket,
+        **options,
     )
     return cast(Socket, socket)
 
