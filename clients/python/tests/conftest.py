@@ -4,6 +4,8 @@ import asyncio
 import functools
 import inspect
 import os
+import socket
+from types import SimpleNamespace
 
 import pytest
 from device import Device
@@ -92,9 +94,25 @@ def connect(connect_as_is):
 def patient_attempts(monkeypatch):
     """Keeps a pause of the machine from ending an attempt or an idle connection."""
     monkeypatch.setattr(rest, "_attempt_seconds", lambda deadline: PATIENCE_SECONDS)
-    monkeypatch.setattr(rest, "CONNECT_SECONDS_MAX", PATIENCE_SECONDS)
+    monkeypatch.setattr(rest, "CONNECT_SECONDS_MIN", PATIENCE_SECONDS)
     for transport in (async_transport, blocking_transport):
         monkeypatch.setattr(transport, "IDLE_SECONDS_MAX", PATIENCE_SECONDS)
+
+
+@pytest.fixture
+def name_server(monkeypatch):
+    """Resolves each name to this machine. A name has an address for each port that
+    `name_server.ports(port)` returns.
+    """
+
+    def resolve(host, port, *_, **__):
+        kind = (socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "")
+        return [(*kind, ("127.0.0.1", one)) for one in name_server.ports(port)]
+
+    name_server = SimpleNamespace(ports=lambda port: [port])
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setenv("no_proxy", "*")
+    return name_server
 
 
 @pytest.fixture

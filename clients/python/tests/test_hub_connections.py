@@ -1,6 +1,7 @@
 """Many calls at once share a limited number of connections."""
 
 import asyncio
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +10,12 @@ from types import SimpleNamespace
 import pytest
 from mock_server import MockServer
 from oncewire_client import AsyncHub, Hub, OutcomeUnknown, Unavailable
-from oncewire_client._hub import async_transport, connection_limit, rest
+from oncewire_client._hub import (
+    async_transport,
+    blocking_transport,
+    connection_limit,
+    rest,
+)
 from support import PATIENCE_SECONDS, until
 
 
@@ -104,6 +110,38 @@ def test_a_hub_that_is_dropped_closes_its_connection(server, monkeypatch):
         await asyncio.to_thread(until, is_closed)
 
     asyncio.run(main())
+
+
+def test_a_connection_that_a_router_may_have_forgotten_is_not_used_again(
+    server, patient_attempts, monkeypatch
+):
+    with Hub("chat", server.connection_string) as hub:
+        assert hub.publish("a", 1) and hub.publish("a", 2)
+        assert len(server.connections) == 1
+        monkeypatch.setattr(blocking_transport, "IDLE_SECONDS_MAX", 0)
+        assert hub.publish("a", 3)
+        assert len(server.connections) == 2
+
+
+def test_a_signal_handler_may_publish_while_a_call_takes_a_connection(server, run):
+    program = """
+import signal, sys
+from oncewire_client import Hub
+
+def interrupt(frame, event, function):
+    if event == "c_call" and function.__name__ == "pop":
+        signal.raise_signal(signal.SIGTERM)
+
+hub = Hub("chat", retry_seconds=300)
+hub.publish("a", "first")
+signal.signal(signal.SIGTERM, lambda *_: hub.publish("handler", 1))
+sys.setprofile(interrupt)
+hub.publish("a", "interrupted")
+sys.setprofile(None)
+"""
+    address = server.connection_string
+    assert run(sys.executable, "-c", program, ONCEWIRE_CONNECT=address).wait() == 0
+    assert any("/handler/" in path for path, _ in server.requests)
 
 
 def test_jobs_do_not_wait_behind_the_applications_calls(

@@ -7,9 +7,12 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from mock_server import MockServer
 from oncewire_client import Hub, OutcomeUnknown, Unavailable
 from oncewire_client._hub import rest
-from support import attempts_in, until
+from oncewire_client._hub.blocking_transport import BlockingTransport
+from oncewire_client._hub.transport import NoResponse
+from support import PATIENCE_SECONDS, attempts_in, until
 
 HEAD = b"HTTP/1.1 202 OK\r\napi-supported-versions: 1\r\ncontent-length: %d\r\n\r\n"
 # Each takes 20 s, which is less than an attempt may take at most.
@@ -110,6 +113,68 @@ def test_a_large_response_gets_the_time_that_a_slow_link_needs(connect, monkeypa
     piece = b" " * 50_000
     with slow_gateway([HEAD % (70 * len(piece))] + [piece] * 70) as address:
         assert connect(address, retry_seconds=0).publish("room.1", 1)
+
+
+@pytest.fixture
+def short_attempts(monkeypatch):
+    """Connecting and responding each get 0.2 s, as they get 5 s by default."""
+    monkeypatch.setattr(rest, "_attempt_seconds", lambda deadline: 0.2)
+    monkeypatch.setattr(rest, "CONNECT_SECONDS_MIN", 0.2)
+
+
+@pytest.fixture
+def silent_port():
+    """Its backlog is full, so the kernel ignores each attempt to connect."""
+    listener = socket.create_server(("127.0.0.1", 0), backlog=0)
+    with listener, socket.socket() as filler:
+        filler.connect(listener.getsockname())
+        yield listener.getsockname()[1]
+
+
+def publish_by_name(connect, retry_seconds=PATIENCE_SECONDS):
+    with MockServer() as server:
+        address = server.connection_string.replace("127.0.0.1", "gateway.test")
+        return connect(address, retry_seconds=retry_seconds).publish("a", 1)
+
+
+def test_a_name_server_may_take_longer_than_a_response(
+    connect, short_attempts, name_server
+):
+    name_server.ports = lambda port: time.sleep(0.3) or [port]
+    assert publish_by_name(connect)
+
+
+def test_the_first_address_of_a_name_may_be_silent(
+    connect, short_attempts, name_server, silent_port
+):
+    name_server.ports = lambda port: [silent_port, port]
+    assert publish_by_name(connect)
+
+
+def test_a_call_to_a_silent_address_ends_and_is_known_not_to_have_run(
+    connect, short_attempts, name_server, silent_port
+):
+    name_server.ports = lambda port: [silent_port]
+    with pytest.raises(Unavailable, match="Timeout"):
+        publish_by_name(connect, retry_seconds=0)
+
+
+def test_only_a_timeout_while_connecting_gives_later_attempts_more_time(monkeypatch):
+    def failure(was_sent, is_timeout):
+        return NoResponse(OSError(), was_sent=was_sent, is_timeout=is_timeout)
+
+    async def fail(transport, request, timeouts):
+        limits.append(timeouts.connect_seconds)
+        raise failures.pop(0)
+
+    limits = []
+    refused, frozen = failure(False, False), failure(True, True)
+    failures = [refused, frozen, *[failure(False, True)] * 3, EOFError()]
+    monkeypatch.setattr(BlockingTransport, "request", fail)
+    monkeypatch.setattr(rest, "BACKOFF_SECONDS_MIN", 0)
+    with MockServer() as server, pytest.raises(EOFError):
+        Hub("chat", server.connection_string, retry_seconds=3600).publish("a", 1)
+    assert limits == [5, 5, 5, 10, 20, 20]
 
 
 def test_a_workers_pull_outlasts_the_attempt_of_a_call(admin, proxy, monkeypatch):

@@ -1,14 +1,17 @@
 """Both forms of the hub follow the same rules for URLs, certificates and proxies."""
 
 import base64
+import shutil
+import socket
 import ssl
 import subprocess
 import sys
 
+import certifi
 import pytest
 from mock_server import MockServer
 from oncewire_client import OutcomeUnknown, Refused, Unavailable
-from oncewire_client._hub import route
+from oncewire_client._hub import rest, route
 
 pytestmark = pytest.mark.usefixtures("patient_attempts")
 
@@ -19,7 +22,7 @@ def certificate(tmp_path_factory):
     command = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
         " -keyout key.pem -out certificate.pem -subj /CN=test"
-        " -addext subjectAltName=IP:127.0.0.1"
+        " -addext subjectAltName=IP:127.0.0.1,DNS:gateway.test"
     )
     subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
     return folder / "certificate.pem"
@@ -54,6 +57,46 @@ def test_a_certificate_must_be_trusted_and_have_the_hosts_name(
         with pytest.raises(Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
             connect(server.connection_string, retry_seconds=0).publish("a", 3)
         assert len(server.requests) == 1
+
+
+@pytest.mark.parametrize(
+    "file, folder",
+    [(None, "ours"), ("", "ours"), ("other", "ours"), ("ours", "other"), ("ours", "")],
+)
+def test_the_certificates_of_both_variables_are_trusted(
+    connect, tls, certificate, monkeypatch, tmp_path, file, folder
+):
+    for name in ("ours", "other"):
+        (tmp_path / name).mkdir()
+    shutil.copy(certificate, tmp_path / "ours")
+    subprocess.run(["openssl", "rehash", tmp_path / "ours"], check=True)
+    monkeypatch.setenv("SSL_CERT_DIR", folder and str(tmp_path / folder))
+    monkeypatch.delenv("SSL_CERT_FILE")
+    if file is not None:
+        files = {"": "", "ours": str(certificate), "other": certifi.where()}
+        monkeypatch.setenv("SSL_CERT_FILE", files[file])
+    with MockServer(tls) as server:
+        assert connect(server.connection_string, retry_seconds=0).publish("a", 1)
+
+
+@pytest.mark.parametrize("host", ["gateway.test", "gateway.test."])
+def test_the_gateway_accepts_the_token_for_a_hosts_name(
+    connect, gateway, name_server, host
+):
+    assert connect(gateway.connection_string.replace("127.0.0.1", host)).publish("a", 1)
+
+
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_a_certificate_serves_a_name_that_ends_in_a_dot(
+    connect, tls, name_server, far_away, monkeypatch, has_proxy
+):
+    with MockServer(tls) as server, MockServer() as proxy:
+        monkeypatch.setenv("https_proxy", proxy.endpoint if has_proxy else "")
+        address = server.connection_string.replace("127.0.0.1", "gateway.test.")
+        assert connect(address, retry_seconds=0).publish("a", 1)
+    [(_, headers)] = server.requests
+    assert headers.get_all("host") == [f"gateway.test.:{server.server_port}"]
+    assert len(proxy.requests) == has_proxy
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
@@ -110,6 +153,17 @@ def test_the_endpoints_path_is_kept_and_a_requests_path_is_escaped(connect):
     assert path == f"/base/api/hubs/chat/{expected}"
 
 
+def test_a_call_whose_tls_handshake_hangs_is_known_not_to_have_run(
+    connect, monkeypatch
+):
+    monkeypatch.setattr(rest, "CONNECT_SECONDS_MIN", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        endpoint = f"https://127.0.0.1:{frozen.getsockname()[1]}"
+        hub = connect(f"Endpoint={endpoint};AccessKey={'k' * 32}", retry_seconds=0)
+        with pytest.raises(Unavailable, match="Timeout"):
+            hub.publish("a", 1)
+
+
 def test_the_http_library_repeats_no_request_by_itself(connect):
     with MockServer() as server:
         hub = connect(server.connection_string, retry_seconds=0)
@@ -138,6 +192,17 @@ def test_what_a_reverse_proxy_adds_to_a_response_does_no_harm(connect, addition)
     with MockServer() as server:
         server.answers = answer_and_hang_up
         assert connect(server.connection_string, retry_seconds=0).publish("a", 1)
+
+
+@pytest.mark.parametrize("size", [2**20, 2**20 + 1])
+def test_a_large_body_causes_no_warning(connect, recwarn, size):
+    with MockServer() as server:
+        assert connect(server.connection_string).publish("a", b"x" * size)
+    [(_, headers)] = server.requests
+    assert headers["content-length"] == str(size)
+    assert headers["content-type"] == "application/octet-stream"
+    # The collector may warn of the sockets of earlier tests.
+    assert [one for one in recwarn if "unclosed" not in str(one.message)] == []
 
 
 def test_a_body_far_above_the_limit_is_refused(connect, gateway):

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import io
 import weakref
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Any
 
@@ -22,10 +24,10 @@ NOT_SENT = (
     aiohttp.ClientHttpProxyError,
 )
 NETWORK_ERRORS = (OSError, aiohttp.ClientError, aiohttp.http.HttpProcessingError)
-# The timeout for connecting must come first, because it shows that nothing was sent.
-CONNECT_MARGIN_SECONDS = 0.1
 # A reverse proxy may add a header above aiohttp's limit. This one is that of `Hub`.
 HEADER_BYTES_MAX = 2**16
+# aiohttp warns of a larger body, unless it can write the body piece by piece.
+WHOLE_BODY_BYTES_MAX = 2**20
 
 
 class AsyncTransport:
@@ -89,11 +91,11 @@ class _Pool:
         self._route: Route | None = None
         self._loop = loop
         # With a cache of addresses, all retries could go to a gateway that has moved.
-        connector = _Connector(
+        self._connector = _Connector(
             limit=0, keepalive_timeout=IDLE_SECONDS_MAX, use_dns_cache=False
         )
         self.session = aiohttp.ClientSession(
-            connector=connector,
+            connector=self._connector,
             cookie_jar=aiohttp.DummyCookieJar(),
             max_line_size=HEADER_BYTES_MAX,
             max_field_size=HEADER_BYTES_MAX,
@@ -102,35 +104,71 @@ class _Pool:
         weakref.finalize(self, _discard, self.session, loop)
 
     async def exchange(self, request: Request, timeouts: Timeouts) -> Response:
+        def extend_timer() -> None:
+            timer.reschedule(self._loop.time() + timeouts.next_wait_seconds())
+
+        def start_timer() -> None:
+            timeouts.on_connected()
+            extend_timer()
+
+        chunks = []
+        async with asyncio.timeout(None) as timer:
+            with self._connector.reporting_to(start_timer):
+                response = await self._send(request, timeouts.connect_seconds)
+            async with response:
+                while not response.content.at_eof():
+                    if not response.content.is_eof():
+                        extend_timer()
+                    chunk = await response.content.readany()
+                    timeouts.on_received(len(chunk))
+                    chunks.append(chunk)
+        reason = response.reason or ""
+        return Response(response.status, reason, response.headers, b"".join(chunks))
+
+    async def _send(
+        self, request: Request, connect_seconds: float
+    ) -> aiohttp.ClientResponse:
         if self._route is None:
             self._route = Route(request.endpoint)
         route = self._route
-        connect_seconds = timeouts.connect_seconds
-        seconds = max(timeouts.seconds, connect_seconds + CONNECT_MARGIN_SECONDS)
-        responding = self.session.request(
+        body = request.content or b""
+        is_large = len(body) > WHOLE_BODY_BYTES_MAX
+        return await self.session.request(
             request.method,
             URL(request.endpoint + request.path, encoded=True),
-            data=request.content,
+            data=io.BytesIO(body) if is_large else request.content,
             headers={**route.request_headers, **request.headers},
             allow_redirects=False,
             proxy=route.proxy.url if route.proxy else None,
             proxy_headers=route.tunnel_headers or None,
             ssl=route.tls or True,
+            server_hostname=route.certificate_name,
             timeout=aiohttp.ClientTimeout(connect=connect_seconds),
         )
-        chunks = []
-        async with asyncio.timeout(seconds) as timer, responding as response:
-            while not response.content.at_eof():
-                if not response.content.is_eof():
-                    timer.reschedule(self._loop.time() + timeouts.next_wait_seconds())
-                chunk = await response.content.readany()
-                timeouts.on_received(len(chunk))
-                chunks.append(chunk)
-        reason = response.reason or ""
-        return Response(response.status, reason, response.headers, b"".join(chunks))
 
 
 class _Connector(aiohttp.TCPConnector):
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._listeners: dict[asyncio.Task[Any] | None, Callable[[], None]] = {}
+
+    @contextlib.contextmanager
+    def reporting_to(self, listener: Callable[[], None]) -> Iterator[None]:
+        """Calls `listener` when this task's request has a connection, new or idle. The
+        tracing of aiohttp could do that too, but costs each call more CPU time.
+        """
+        task = asyncio.current_task()
+        self._listeners[task] = listener
+        try:
+            yield
+        finally:
+            del self._listeners[task]
+
+    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **kwargs)
+        self._listeners[asyncio.current_task()]()
+        return connection
+
     def __del__(self, _warnings: Any = None) -> None:
         """Logs no error, because an application need not close its hub."""
 

@@ -27,8 +27,10 @@ NETWORK_ERRORS = (OSError, http.client.HTTPException, exceptions.HTTPError)
 
 
 class BlockingTransport:
-    """Its coroutines block, and never suspend. It is safe across a fork, and in a signal
-    handler. The pools of urllib3 are not, so it keeps its own.
+    """Its coroutines block, and never suspend.
+
+    It keeps its own pool. That of urllib3 can deadlock in a signal handler, reuses a
+    connection of any age, and reports a hanging TLS handshake like a lost response.
     """
 
     def __init__(self) -> None:
@@ -117,13 +119,14 @@ class _Connection:
         return is_recent and self._http.is_connected
 
     def exchange(self, request: Request, timeouts: Timeouts) -> Response:
-        read_in_time = functools.partial(_TimedResponse, timeouts)
-        self._http.response_class = cast(type[_TimedResponse], read_in_time)
         was_sent = False
         try:
             if self._http.is_closed:
                 self._http.timeout = timeouts.connect_seconds
                 self._http.connect()
+            timeouts.on_connected()
+            read_in_time = functools.partial(_TimedResponse, timeouts)
+            self._http.response_class = cast(type[_TimedResponse], read_in_time)
             self._http.timeout = timeouts.next_wait_seconds()
             was_sent = True
             self._send(request)

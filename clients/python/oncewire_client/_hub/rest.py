@@ -29,7 +29,9 @@ RETRY_SECONDS = 10
 # if a connection dies silently, there is time for another attempt.
 RESPONSE_SECONDS_MIN = 5.0
 RESPONSE_SECONDS_MAX = 30.0
-CONNECT_SECONDS_MAX = 5.0
+# The time to connect doubles after each timeout, because a name server may be slow.
+CONNECT_SECONDS_MIN = 5.0
+CONNECT_SECONDS_MAX = 20.0
 # A hub logs at most one warning in this time, however many calls fail.
 WARNING_INTERVAL_SECONDS = 30
 BACKOFF_SECONDS_MIN = 0.05
@@ -119,7 +121,7 @@ class Rest:
         somebody else's 404 or success. `on_attempt` gets the identity of each attempt.
 
         The application's own calls pass no `retry_seconds`, and use the hub's. The time
-        that remains then limits each attempt, and `response_seconds` is ignored.
+        that remains then limits the wait for each response.
         """
         path = self._path(path, query)
         name = f"{method} {self.endpoint}{path}"
@@ -129,6 +131,7 @@ class Rest:
         total_seconds = self.retry_seconds if retry_seconds is None else retry_seconds
         deadline = (began or time.monotonic()) + total_seconds
         backoff = BACKOFF_SECONDS_MIN
+        connect_seconds = CONNECT_SECONDS_MIN
         is_in_doubt = identity is not None
         while True:
             pause = backoff * random.uniform(0.5, 1)
@@ -142,16 +145,16 @@ class Rest:
                 if not may_repeat and not is_in_doubt:
                     identity = request_identity(str(uuid.uuid4()), datetime.now(UTC))
                 on_attempt(identity)
-                all_headers = {**(headers or {}), **(identity or {})}
+                fields = {**(headers or {}), **(identity or {})}
                 seconds = _attempt_seconds(deadline) if is_call else response_seconds
-                response = await self._attempt(
-                    method, path, content, all_headers, seconds, is_call
-                )
+                timeouts = self._timeouts(content, seconds, connect_seconds, is_call)
+                response = await self._attempt(method, path, content, fields, timeouts)
             except NoResponse as error:
-                problem = str(error)
-                may_have_run = error.was_sent
+                problem, may_have_run = str(error), error.was_sent
                 if not error.is_timeout:
                     on_outage()
+                elif not error.was_sent:
+                    connect_seconds = min(2 * connect_seconds, CONNECT_SECONDS_MAX)
             else:
                 refused = refusal(response)
                 if refused is None or not _is_temporary(refused):
@@ -220,14 +223,30 @@ class Rest:
             seconds -= BACKOFF_SECONDS_MAX
         return remaining > 0 and not give_up()
 
+    def _timeouts(
+        self,
+        content: bytes | None,
+        seconds: float,
+        connect_seconds: float,
+        is_call: bool,
+    ) -> Timeouts:
+        # An upload leaves the socket's buffer long before it arrives, so the wait for
+        # the response includes it.
+        upload_seconds = len(content or b"") / SLOW_BYTES_PER_SECOND
+        if is_call:
+            # Otherwise, a frozen gateway would hold a call with 1 MB for 100 s.
+            upload_seconds = min(upload_seconds, max(self.retry_seconds, RETRY_SECONDS))
+        else:
+            connect_seconds = min(connect_seconds, seconds)
+        return Timeouts(seconds + upload_seconds, connect_seconds, has_deadline=is_call)
+
     async def _attempt(
         self,
         method: str,
         path: str,
         content: bytes | None,
         headers: dict[str, str],
-        response_seconds: float,
-        has_deadline: bool,
+        timeouts: Timeouts,
     ) -> Response:
         second = int(datetime.now(UTC).timestamp())
         token = _request_token(self.endpoint + path, second, self._key)
@@ -236,15 +255,6 @@ class Rest:
             "content-type": "application/json",
             **headers,
         }
-        # An upload leaves the socket's buffer long before it arrives, so the wait for
-        # the response includes it.
-        upload_seconds = len(content or b"") / SLOW_BYTES_PER_SECOND
-        if has_deadline:
-            # Otherwise, a frozen gateway would hold a call with 1 MB for 100 s.
-            upload_seconds = min(upload_seconds, max(self.retry_seconds, RETRY_SECONDS))
-        seconds = response_seconds + upload_seconds
-        connect_seconds = min(response_seconds, CONNECT_SECONDS_MAX)
-        timeouts = Timeouts(seconds, connect_seconds, has_deadline)
         request = Request(method, self.endpoint, path, headers, content)
         return await self.transport.request(request, timeouts)
 

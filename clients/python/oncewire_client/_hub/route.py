@@ -23,13 +23,15 @@ class Route:
         self.proxy: Url | None = None
         """It has no password, because errors quote it."""
         self.tunnel_headers: dict[str, str] = {}
-        self.request_headers: dict[str, str] = {}
+        # Both libraries would drop a dot at the end of the name, but the token has it.
+        self.request_headers = {"host": str(self.gateway.netloc)}
+        self.certificate_name = address_of(self.gateway)[0].rstrip(".")
         if proxy := _proxy_for(self.gateway):
             self.proxy = Url(proxy.scheme, host=proxy.host, port=proxy.port)
             if self.gateway.scheme == "https":
                 self.tunnel_headers = _credentials_of(proxy)
             else:
-                self.request_headers = _credentials_of(proxy)
+                self.request_headers |= _credentials_of(proxy)
         hops = [self.gateway, self.proxy or self.gateway]
         needs_tls = any(hop.scheme == "https" for hop in hops)
         self.tls = _shared_tls() if needs_tls else None
@@ -97,6 +99,6 @@ def _shared_tls() -> ssl.SSLContext:
 
 @functools.cache
 def _load_tls(file: str | None, folder: str | None, _class: Hashable) -> ssl.SSLContext:
-    if folder and not file:
-        return ssl.create_default_context(capath=folder)
-    return ssl.create_default_context(cafile=file or certifi.where())
+    if file or folder:
+        return ssl.create_default_context(cafile=file or None, capath=folder or None)
+    return ssl.create_default_context(cafile=certifi.where())

@@ -25,22 +25,28 @@ class Request(NamedTuple):
 
 
 class Timeouts:
-    """The time limits of one attempt, which begins now.
+    """The time limits of one attempt.
 
-    The gateway may be silent for `seconds`. If `has_deadline`, the whole response must
-    also arrive in that time, which each 10 kB extend by a second. So a slow link gets
-    its time, but a peer that sends one byte a second can't hold the call for ever.
+    Once connected, the gateway may be silent for `seconds`. If `has_deadline`, the whole
+    response must also arrive in that time, which each 10 kB extend by a second. So a slow
+    link gets its time, but a peer that sends one byte a second can't hold the call for
+    ever.
     """
 
     def __init__(
         self, seconds: float, connect_seconds: float, has_deadline: bool
     ) -> None:
         self.connect_seconds = connect_seconds
-        self.seconds = seconds
-        self._deadline = time.monotonic() + seconds if has_deadline else math.inf
+        self._seconds = seconds
+        self._has_deadline = has_deadline
+        self._deadline = math.inf
+
+    def on_connected(self) -> None:
+        if self._has_deadline:
+            self._deadline = time.monotonic() + self._seconds
 
     def next_wait_seconds(self) -> float:
-        remaining = min(self.seconds, self._deadline - time.monotonic())
+        remaining = min(self._seconds, self._deadline - time.monotonic())
         if remaining <= 0:
             raise TimeoutError("timed out")
         return remaining
