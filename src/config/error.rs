@@ -118,6 +118,18 @@ pub enum ConfigError {
          such as https://chat.example.com/prefix"
     )]
     BadPublicUrl,
+    /// An earlier rule for history or presence matches all groups of this one.
+    #[error(
+        "{key}: the rule for {groups:?} has no effect, because the one for {earlier:?} matches first: move it up"
+    )]
+    HiddenRule {
+        /// The path of the rule's section.
+        key: String,
+        /// The rule's pattern.
+        groups: String,
+        /// The pattern of the earlier rule.
+        earlier: String,
+    },
     /// A hub's history may be larger than the memory for the history of all hubs.
     #[error(
         "history_bytes_max is {needed_bytes}, but the history of all hubs gets only {bytes_max} bytes, half of \

@@ -274,3 +274,77 @@ fn the_switch_for_the_retry_guard_keeps_a_longer_period() {
     let is_long = |line: &String| line.starts_with("retry_guard_seconds = 30");
     assert!(shown.iter().any(is_long), "{shown:?}");
 }
+
+#[test]
+fn a_key_that_comes_with_more_than_itself_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let check = |saved: String| {
+        fs::write(root.join("key"), saved).unwrap();
+        let mut command = config(root, "check", "");
+        run_to_completion(command.env("ONCEWIRE_ACCESS_KEY", "{file:key}"))
+    };
+    for (saved, cause) in [
+        (format!("\"{KEY}\""), "includes quotes"),
+        (format!("'{KEY}' # rotated in May"), "includes quotes"),
+        (
+            format!("# Keys\nexport ONCEWIRE_ACCESS_KEY={KEY}\n"),
+            "NAME=VALUE",
+        ),
+        (format!("{{\n  \"key\": \"{KEY}\"\n}}"), "this is JSON"),
+        (format!("\u{200b}{KEY}"), "zero-width space"),
+        (format!("{KEY} \n"), "a space at one end"),
+    ] {
+        client::assert_exits(check(saved), 2, cause);
+    }
+    for saved in [
+        format!("{KEY}\r\n"),
+        format!("{KEY}key=="),
+        format!("'{KEY} \"x=1"),
+    ] {
+        assert_eq!(check(saved).0, 0);
+    }
+
+    let mut command = config(root, "check", "");
+    command.env("ONCEWIRE_ACCESS_KEY_FILE", "key");
+    assert_eq!(run_to_completion(&mut command).0, 0);
+    let refusal = run_to_completion(command.env_remove("ONCEWIRE_ACCESS_KEY"));
+    client::assert_exits(refusal, 2, "ONCEWIRE_ACCESS_KEY={file:PATH}");
+}
+
+#[test]
+fn a_rule_without_effect_and_an_empty_path_are_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let check =
+        |settings: &str| run_to_completion(&mut config(directory.path(), "check", settings));
+    client::assert_exits(check("data_dir = ''"), 2, "data_dir: the path is empty");
+    for key in ["history", "presence", "hubs.chat.history"] {
+        let rules = |patterns: &[&str]| {
+            let sections = patterns
+                .iter()
+                .map(|text| format!("[[{key}]]\ngroups = '{text}'\n"));
+            check(&String::from_iter(sections))
+        };
+        for pattern in ["room.*, dm.*", "room.* ", "{room,dm}.*", "room, dm"] {
+            client::assert_exits(rules(&[pattern]), 2, "must be one pattern");
+        }
+        for hiding in [
+            ["**", "room.*"],
+            ["room.*", "room.7"],
+            ["r*.**", "room.?.*"],
+            ["a", "a"],
+        ] {
+            client::assert_exits(rules(&hiding), 2, "[1]: the rule for");
+        }
+        let useful = [
+            "room.7",
+            "room.?",
+            "room.*",
+            "room.**",
+            "*",
+            "52.5,13.4",
+            "**",
+        ];
+        assert_eq!(rules(&useful).0, 0);
+    }
+}

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Config, Durability, GIB, MIB, Store};
+use super::{Config, Durability, GIB, MIB, Store, hub_key};
 use crate::config::ConfigError;
 
 /// The longest time for which history or the log is kept: 30 days, in seconds.
@@ -25,7 +25,7 @@ pub(super) const DEFAULT_HISTORY_BYTES: u64 = 64 * MIB;
 pub struct History {
     /// The groups that keep history. Give a group's name, or a pattern such as `room.*`. In a pattern, `?`
     /// matches one character and `*` matches any number of characters, but neither matches a dot. `**` also
-    /// matches dots.
+    /// matches dots. The first rule that matches a group applies.
     ///
     /// Danger: anyone who may join one of these groups can read messages that were published before they
     /// joined.
@@ -95,6 +95,27 @@ impl Config {
         own.unwrap_or(self.history_bytes_max)
     }
 
+    /// Checks that each rule for history or presence can be the first that matches a group.
+    pub(in crate::config) fn check_rule_order(&self) -> Result<(), ConfigError> {
+        let mut sections = vec![(String::new(), &self.history[..], &self.presence[..])];
+        for (name, hub) in &self.hubs {
+            let history = hub.history.as_deref().unwrap_or_default();
+            let presence = hub.presence.as_deref().unwrap_or_default();
+            sections.push((hub_key(name, ""), history, presence));
+        }
+        for (prefix, history, presence) in sections {
+            refuse_hidden(
+                &format!("{prefix}history"),
+                history.iter().map(|rule| &rule.groups),
+            )?;
+            refuse_hidden(
+                &format!("{prefix}presence"),
+                presence.iter().map(|rule| &rule.groups),
+            )?;
+        }
+        Ok(())
+    }
+
     /// Checks that no `history_bytes_max` was raised beyond the memory for the history of all hubs, where it would have no
     /// effect.
     pub(in crate::config) fn check_history_memory(&self) -> Result<(), ConfigError> {
@@ -110,6 +131,28 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// Fails if one of the `patterns` of the list `key` matches only groups that an earlier one matches.
+fn refuse_hidden<'a>(
+    key: &str,
+    patterns: impl Iterator<Item = &'a String>,
+) -> Result<(), ConfigError> {
+    let parsed =
+        Vec::from_iter(patterns.filter_map(|text| Some((text, GroupPattern::parse(text)?))));
+    for (index, (text, pattern)) in parsed.iter().enumerate() {
+        if let Some((earlier, _)) = parsed[..index]
+            .iter()
+            .find(|(_, earlier)| earlier.covers(pattern))
+        {
+            return Err(ConfigError::HiddenRule {
+                key: format!("{key}[{index}]"),
+                groups: (*text).clone(),
+                earlier: (*earlier).clone(),
+            });
+        }
+    }
+    Ok(())
 }
 
 fn default_messages_max() -> u32 {
@@ -129,6 +172,13 @@ pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(
     let pattern = String::deserialize(input)?;
     if GroupPattern::parse(&pattern).is_none() {
         return Err(D::Error::custom(ADVICE));
+    }
+    let is_list = pattern.contains([',', '|']) && pattern.contains(['*', '{', ' ']);
+    if is_list || pattern.trim() != pattern {
+        return Err(D::Error::custom(format!(
+            "{pattern:?} must be one pattern, without spaces around it: write a rule for each. To match such a \
+             character in a name, write ?"
+        )));
     }
     Ok(pattern)
 }

@@ -117,6 +117,17 @@ impl Variables {
             if is_for_another_program(&key) || file_text.contains(&format!(":{name}}}")) {
                 continue;
             }
+            // A start script may have read the file into the secret's own variable.
+            if let Some(secret) = key.strip_suffix("_file")
+                && Config::schema()["properties"][secret]["x-secret"] == true
+                && self.name_of(secret).is_none()
+            {
+                let variable = name.trim_end_matches("_FILE");
+                return Err(ConfigError::Variable {
+                    name: name.to_owned(),
+                    problem: format!("there is no such variable: write {variable}={{file:PATH}}"),
+                });
+            }
             if let Some(section) = section_of(&key) {
                 return Err(ConfigError::Variable {
                     name: name.to_owned(),

@@ -21,6 +21,20 @@ pub enum BadSecret {
     /// The text is the path of a file.
     #[error("this is the path of a file, not a secret: to read the file, write {{file:PATH}}")]
     Path,
+    /// The text is in quotes, which `docker run --env-file` keeps.
+    #[error("the secret includes quotes: remove them")]
+    Quoted,
+    /// The text is a line of an env file.
+    #[error("this is a line of the form NAME=VALUE, not a secret: keep only the value")]
+    Assignment,
+    /// The text is a JSON document, as secret managers return it.
+    #[error("this is JSON, not a secret: keep only the secret's own text")]
+    Json,
+    /// The text starts or ends with white space, or has a character that can't be seen.
+    #[error(
+        "the secret has a space at one end, a line break or an invisible character, such as a zero-width space: remove it"
+    )]
+    Invisible,
     /// The environment variable with this name is unset, empty or not UTF-8.
     #[error("the environment variable {0} is not set or is empty")]
     NoVariable(String),

@@ -7,6 +7,7 @@ mod error;
 mod guessable;
 mod redaction;
 mod reference;
+mod wrapped;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -22,6 +23,7 @@ pub(super) use redaction::redacted;
 pub use redaction::{has_credentials, mask_value};
 pub(super) use reference::SecretReference;
 pub use reference::{SECRET_BYTES_MAX, read_env_var, read_secret_file};
+use wrapped::refuse_wrapped;
 
 /// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";
@@ -55,11 +57,11 @@ impl Secret {
             .and_then(|tail| tail.strip_suffix('}'));
         match inner.and_then(SecretReference::parse) {
             Some(reference) => Self {
-                text: reference.read().and_then(refuse_path),
+                text: reference.read().and_then(check),
                 source: Some((reference, config_value.to_owned())),
             },
             None => Self {
-                text: refuse_placeholder(config_value.to_owned()).and_then(refuse_path),
+                text: refuse_placeholder(config_value.to_owned()).and_then(check),
                 source: None,
             },
         }
@@ -80,7 +82,7 @@ impl Secret {
     /// Reads the secret again if it comes from a reference.
     pub fn reload(&mut self) {
         if let Some((reference, _)) = &self.source {
-            self.text = reference.read().and_then(refuse_path);
+            self.text = reference.read().and_then(check);
         }
     }
 
@@ -88,6 +90,11 @@ impl Secret {
     pub(super) fn has_same_source(&self, other: &Self) -> bool {
         self.source.is_some() && self.source == other.source
     }
+}
+
+/// Returns `text`, unless it is a path, or more than a secret.
+fn check(text: String) -> Result<String, BadSecret> {
+    refuse_path(text).and_then(refuse_wrapped)
 }
 
 /// The serialized form of a value that contains a secret.

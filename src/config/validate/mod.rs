@@ -65,6 +65,7 @@ impl Config {
         }
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
+        self.check_rule_order()?;
         self.check_history_memory()
     }
 

@@ -12,5 +12,6 @@ pub use address::{
 };
 pub use address_range::{AddressRange, BadAddressRange};
 pub use origin::{AllowedOrigin, BadOrigin};
+pub(super) use path::QUOTES;
 pub use path::{BadPath, check_path};
 pub use url_template::{BadUrlTemplate, EventUrl, UrlTemplate};

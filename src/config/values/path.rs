@@ -2,9 +2,15 @@
 
 use std::path::Path;
 
+/// The quotation marks of keyboards and of word processors.
+pub const QUOTES: [char; 6] = ['"', '\'', '“', '”', '‘', '’'];
+
 /// The reason that a path was refused. Taken literally, it would name another file than the user means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadPath {
+    /// The path is empty.
+    #[error("the path is empty")]
+    Empty,
     /// The path starts with `~` or `$`, or contains `${` or `$(`.
     #[error("the path has a ~ or a variable that no shell has expanded: write the full path")]
     Unexpanded,
@@ -24,8 +30,10 @@ pub enum BadPath {
 /// # Errors
 /// Fails if the path has a part that was probably not meant literally.
 pub fn check_path(path: &Path) -> Result<(), BadPath> {
-    const QUOTES: [char; 6] = ['"', '\'', '“', '”', '‘', '’'];
     let text = path.to_string_lossy();
+    if text.is_empty() {
+        return Err(BadPath::Empty);
+    }
     if text.trim() != text || text.contains(char::is_control) {
         return Err(BadPath::Invisible);
     }

@@ -101,6 +101,34 @@ impl GroupPattern {
         chars.next().is_none()
     }
 
+    /// Returns true if the pattern certainly matches every name that `other` matches.
+    pub fn covers(&self, other: &Self) -> bool {
+        // For each number of `other`'s tokens, whether the tokens so far cover exactly that many.
+        let mut reached = vec![false; other.tokens.len() + 1];
+        reached[0] = true;
+        for token in &self.tokens {
+            let is_run = matches!(token, Token::AnyRun | Token::AnyRunExceptDot);
+            let mut next = vec![false; reached.len()];
+            next[0] = is_run && reached[0];
+            for (index, taken) in other.tokens.iter().enumerate() {
+                let takes = match (token, taken) {
+                    (Token::AnyRun, _) => true,
+                    (Token::Literal(_), _) => token == taken,
+                    (_, Token::Literal('.') | Token::AnyRun) => false,
+                    (Token::AnyCharExceptDot, Token::AnyRunExceptDot) => false,
+                    _ => true,
+                };
+                next[index + 1] = if is_run {
+                    reached[index + 1] || (takes && next[index])
+                } else {
+                    takes && reached[index]
+                };
+            }
+            reached = next;
+        }
+        reached[other.tokens.len()]
+    }
+
     /// Returns true if the pattern can match more than one name.
     pub fn has_wildcard(&self) -> bool {
         self.tokens
