@@ -126,7 +126,10 @@ impl IssuedClaims {
     pub(super) fn time(&self, name: &str) -> Result<Option<f64>, TokenError> {
         self.0
             .get(name)
-            .map(|time| time.as_f64().ok_or(TokenError::Malformed))
+            .map(|time| {
+                time.as_f64()
+                    .ok_or_else(|| TokenError::ClaimType(name.into()))
+            })
             .transpose()
     }
 

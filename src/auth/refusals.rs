@@ -66,7 +66,7 @@ impl TokenRefusalReporter {
 impl From<&TokenError> for TokenRefusal {
     fn from(error: &TokenError) -> Self {
         match error {
-            TokenError::Malformed => Self::Malformed,
+            TokenError::Malformed | TokenError::ClaimType(_) => Self::Malformed,
             TokenError::UnsupportedAlgorithm | TokenError::UnsupportedIssuerAlgorithm => {
                 Self::Algorithm
             }

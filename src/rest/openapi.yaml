@@ -1389,8 +1389,8 @@ components:
     tokenUser:
       name: userId
       in: query
-      description: The client's user. It may not have control characters, start or end with white space, or be `.` or `..`.
-      schema: { type: string, pattern: '^[^\x00-\x1F\x7F-\x9F]*$' }
+      description: The client's user. Leave it out for an anonymous token. It may not be empty, have control characters, start or end with white space, or be `.` or `..`.
+      schema: { type: string, minLength: 1, pattern: '^[^\x00-\x1F\x7F-\x9F]*$' }
     tokenRoles:
       name: role
       in: query

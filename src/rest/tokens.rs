@@ -56,10 +56,15 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
             "A session can't be in so many groups.",
         ));
     }
+    let user_id = query.get("userId")?;
+    if user_id == Some("") {
+        let message = "The user is empty. For an anonymous token, leave the parameter out.";
+        return Err(RestError::bad_request("userId", message));
+    }
     let grant = ClientGrant {
         endpoint: &api.base_url(request)?,
         hub: &call.hub_as_given,
-        user_id: query.get("userId")?.filter(|user_id| !user_id.is_empty()),
+        user_id,
         roles: &roles,
         groups: &groups,
         validity_seconds: u64::from(minutes) * 60,

@@ -73,10 +73,13 @@ impl TokenTimes {
 /// The HTTP status is 401 unless the variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The token is not a JWT, or a claim has the wrong type. A header that can't be parsed may be reported
+    /// The token is not a JWT. A header that can't be parsed may be reported
     /// as `UnsupportedAlgorithm` instead.
     #[error("the access token is malformed")]
     Malformed,
+    /// The signature is valid, but the claim with this name has the wrong type.
+    #[error("the access token's claim {0} must be {expected}", expected = type_of_claim(.0))]
+    ClaimType(Box<str>),
     /// The algorithm is anything other than `HS256`, such as `none`, or the header has a `crit` parameter,
     /// which demands JWT extensions that the gateway does not support.
     #[error("the access token is not signed with HS256")]
@@ -167,6 +170,7 @@ impl TokenError {
             || matches!(
                 self,
                 Self::NoExpiry
+                    | Self::ClaimType(_)
                     | Self::WrongAudience(_)
                     | Self::NoAudience
                     | Self::UnexpectedAudience
@@ -357,6 +361,12 @@ impl AccessKeys {
                 Ok(verified) => return Ok((verified.claims, name)),
                 Err(error) => token_error = to_token_error(error.kind(), token),
             }
+            if token_error == TokenError::Malformed
+                && jwt::has_valid_signature(token, key, jsonwebtoken::Algorithm::HS256)
+                && let Some(name) = first_mistyped_claim(token)
+            {
+                return Err(TokenError::ClaimType(name));
+            }
             if token_error != TokenError::BadSignature {
                 break;
             }
@@ -421,6 +431,25 @@ fn to_token_error(kind: &ErrorKind, token: &str) -> TokenError {
             TokenError::UnsupportedAlgorithm
         }
         _ => TokenError::Malformed,
+    }
+}
+
+/// Returns the name of the first of the `ReceivedClaims` that has the wrong type.
+fn first_mistyped_claim(token: &str) -> Option<Box<str>> {
+    let claims: Box<RawValue> = jwt::unverified_claims(token)?;
+    let error = serde_path_to_error::deserialize::<_, ReceivedClaims>(&*claims).err()?;
+    match error.path().iter().next()? {
+        serde_path_to_error::Segment::Map { key } => Some(key.as_str().into()),
+        _ => None,
+    }
+}
+
+/// Describes the type that one of the `ReceivedClaims` must have.
+fn type_of_claim(name: &str) -> &'static str {
+    match name {
+        "exp" | "nbf" => "a number",
+        _ if name == "sub" || name.contains("nameid") => "a string or a number",
+        _ => "a string or an array of strings",
     }
 }
 

@@ -270,7 +270,7 @@ fn times_must_be_numbers() {
         for value in [json!("1900003600"), json!(true), json!([NOW]), json!({})] {
             assert_eq!(
                 verify_claims(json!({claim: value})),
-                Err(TokenError::Malformed),
+                Err(TokenError::ClaimType(claim.into())),
                 "{claim} {value}"
             );
         }
@@ -292,7 +292,10 @@ fn aud_is_required_and_may_be_a_list() {
         verify_claims(json!({"aud": ["https://elsewhere.example"]})),
         wrong_audience()
     );
-    assert_eq!(verify_claims(json!({"aud": 7})), Err(TokenError::Malformed));
+    assert_eq!(
+        verify_claims(json!({"aud": 7})),
+        Err(TokenError::ClaimType("aud".into()))
+    );
 }
 
 #[test]
@@ -367,7 +370,7 @@ fn a_numeric_user_id_is_accepted() {
     for other in [json!(true), json!(["ann"]), json!({"name": "ann"})] {
         assert_eq!(
             user(json!({"sub": other})),
-            Err(TokenError::Malformed),
+            Err(TokenError::ClaimType("sub".into())),
             "{other}"
         );
     }
@@ -421,8 +424,14 @@ fn roles_and_groups_are_a_string_or_a_list() {
             Ok(vec!["b".into(), "a".into(), "b".into()])
         );
         assert_eq!(list(json!([])), Ok(vec![]));
-        assert_eq!(list(json!(["a", 1])), Err(TokenError::Malformed));
-        assert_eq!(list(json!({"a": 1})), Err(TokenError::Malformed));
+        assert_eq!(
+            list(json!(["a", 1])),
+            Err(TokenError::ClaimType(claim.into()))
+        );
+        assert_eq!(
+            list(json!({"a": 1})),
+            Err(TokenError::ClaimType(claim.into()))
+        );
     }
 }
 

@@ -33,14 +33,9 @@ async fn a_token_opens_a_session_with_its_user_roles_and_groups() {
 }
 
 #[tokio::test]
-async fn an_empty_user_is_none_and_mqtt_and_socket_io_are_not_implemented() {
+async fn a_token_without_a_user_is_anonymous_and_mqtt_and_socket_io_are_not_implemented() {
     let gateway = Gateway::start().await;
-    for query in [
-        "",
-        "userId=",
-        "clientType=DEFAULT",
-        "minutesToExpire=2147483647",
-    ] {
+    for query in ["", "clientType=DEFAULT", "minutesToExpire=2147483647"] {
         let answer = generate(&gateway, query).await;
         assert_eq!(answer.status, 200, "{query}");
         let token = answer.json()["token"].as_str().unwrap().to_owned();
@@ -62,6 +57,7 @@ async fn an_empty_user_is_none_and_mqtt_and_socket_io_are_not_implemented() {
         ("clientType=other", 400),
         ("clientType=", 400),
         ("group=%20", 400),
+        ("userId=", 400),
         // The gateway would refuse these tokens.
         ("userId=a%0Db", 400),
         ("userId=%00", 400),
