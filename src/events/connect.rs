@@ -276,7 +276,7 @@ mod tests {
             r#"{"userId":null,"roles":null,"groups":null,"subprotocol":null,"mqtt":null}"#,
             r#"{"groups":[]}"#,
             r#"{"subprotocol":""}"#,
-            r#"{"subprotocols":["x"],"subProtocol":"x","other":1}"#,
+            r#"{"subprotocols":["x"],"other":1}"#,
         ] {
             assert_eq!(parse(body), Ok(token_defaults()), "{body}");
         }

@@ -65,6 +65,29 @@ pub(super) struct Handler {
     connected_in_flight: Arc<Pool>,
 }
 
+/// The outcome of sending a notification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Notified {
+    /// It has succeeded, or never can.
+    Done,
+    /// The response has a status that asks for no retry.
+    Refused,
+    /// A later attempt may succeed, after at least this pause.
+    RetryAfter(Duration),
+}
+
+impl Notified {
+    /// Returns the outcome of a notification that has got no response.
+    fn after(event: &Event<'_>, failure: &ExchangeError) -> Self {
+        let is_old = wall_clock() > event.time.plus_ms(NO_ROUTE_AGE_MAX_MS);
+        let is_given_up = is_old && matches!(failure, ExchangeError::NoRoute);
+        if failure.is_permanent() || is_given_up {
+            return Self::Done;
+        }
+        Self::RetryAfter(Duration::ZERO)
+    }
+}
+
 /// A handler's URLs for one hub.
 pub(super) struct HandlerUrls {
     events: EventUrl,
@@ -211,45 +234,46 @@ impl Handler {
     /// Waits for its turn, and sends a `connected` notification with the configured retries.
     pub(super) async fn notify_connected(&self, event: &Event<'_>) {
         let _charge = self.connected_in_flight.acquire(event.account, 1).await;
+        let _connection = self.context.connections.reserve(event.account).await;
         self.send_notification(event, &self.retry_delays).await;
     }
 
     /// Makes one attempt to send a notification. Returns true if it succeeded or failed permanently. If a later attempt
     /// may succeed, returns false, but only once the response's `Retry-After` has passed.
     pub(super) async fn notify(&self, event: &Event<'_>) -> bool {
-        let Some(pause) = self.send_notification(event, &[]).await else {
+        let connection = self.context.connections.reserve(event.account).await;
+        let mut outcome = self.send_notification(event, &[]).await;
+        // During a deployment, it may be a proxy that refuses. Only a validation shows that the handler is there.
+        if outcome == Notified::Refused
+            && let Some(validator) = &self.validator
+        {
+            outcome = match validator.validate_afresh().await {
+                Ok(()) => self.send_notification(event, &[]).await,
+                Err(failure) => Notified::after(event, &failure),
+            };
+        }
+        drop(connection);
+        let Notified::RetryAfter(pause) = outcome else {
             return true;
         };
         tokio::time::sleep(pause).await;
         false
     }
 
-    /// Waits for a connection and sends a notification, with a retry after each of `retry_delays`. Reports it
-    /// if it fails. Returns the least pause before a later attempt, or `None` if the notification succeeded or failed
-    /// permanently.
-    async fn send_notification(
-        &self,
-        event: &Event<'_>,
-        retry_delays: &[Duration],
-    ) -> Option<Duration> {
-        let _connection = self.context.connections.reserve(event.account).await;
+    /// Sends a notification, with a retry after each of `retry_delays`. Reports it if it fails.
+    async fn send_notification(&self, event: &Event<'_>, retry_delays: &[Duration]) -> Notified {
         match self
             .deliver(event, retry_delays, retry_patiently, None)
             .await
         {
-            Ok(response) if response.status.is_success() => None,
+            Ok(response) if response.status.is_success() => Notified::Done,
             Ok(response) => {
                 self.report_failure(event.kind.name(), EventFailure::Status, &response.status);
-                retry_patiently(&response)
+                retry_patiently(&response).map_or(Notified::Refused, Notified::RetryAfter)
             }
             Err(failure) => {
                 self.report_failure(event.kind.name(), failure.label(), &failure);
-                let is_old = wall_clock() > event.time.plus_ms(NO_ROUTE_AGE_MAX_MS);
-                let is_given_up = is_old && matches!(failure, ExchangeError::NoRoute);
-                if failure.is_permanent() || is_given_up {
-                    return None;
-                }
-                Some(Duration::ZERO)
+                Notified::after(event, &failure)
             }
         }
     }
@@ -263,6 +287,11 @@ impl Handler {
         failure: &dyn fmt::Display,
     ) {
         self.context.counters.events_failed.inc(cause);
+        self.log_failure(event, failure);
+    }
+
+    /// Like `report_failure`, without counting.
+    pub(super) fn log_failure(&self, event: &str, failure: &dyn fmt::Display) {
         let hub = &self.hub;
         let handler = &self.settings.url_template;
         let throttles = &self.context.call_throttles;

@@ -316,7 +316,11 @@ impl EventHandlers for Webhooks {
             let left = request.client_left.clone();
             let mut client = WaitingClient::new(left, turn);
             let started_at = tokio::time::Instant::now();
-            let result = send_connect(&handler, request, &mut client).await;
+            let left = client.left.clone();
+            let result = tokio::select! {
+                result = send_connect(&handler, request, &mut client) => result,
+                never = warn_if_given_up(&handler, &left) => match never {},
+            };
             let outcome = match result {
                 Ok(_) | Err(ConnectError::Refused(_)) if !client.left.is_cancelled() => {
                     CallOutcome::Useful
@@ -438,6 +442,22 @@ impl EventHandlers for Webhooks {
     }
 }
 
+/// Warns if the client leaves after a long wait for a `connect` call, whose own timeout may be much later. Never returns.
+async fn warn_if_given_up(
+    handler: &Handler,
+    left: &tokio_util::sync::CancellationToken,
+) -> std::convert::Infallible {
+    /// A client that leaves sooner has probably been closed by its user.
+    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(3);
+    let started_at = tokio::time::Instant::now();
+    left.cancelled().await;
+    if started_at.elapsed() >= PATIENCE {
+        let failure = "a client has given up waiting for the answer: if the handler never answers, mount it before any body parser";
+        handler.log_failure(SystemEvent::Connect.name(), &failure);
+    }
+    std::future::pending().await
+}
+
 /// Sends a `connect` event, and converts the response into the decision to accept or refuse the client. Logs
 /// and counts every failure except a deliberate refusal.
 async fn send_connect(
@@ -475,6 +495,13 @@ async fn send_connect(
     }
     if !is_deliberate_refusal(status) {
         report(EventFailure::Status, &status);
+    } else if let Some(kind) = response.headers.get(axum::http::header::CONTENT_TYPE)
+        && kind.as_bytes().starts_with(b"text/html")
+    {
+        let failure = format!(
+            "{status} with a web page: mount the handler before any check for CSRF or logins"
+        );
+        handler.log_failure(SystemEvent::Connect.name(), &failure);
     }
     Err(match status.as_u16() {
         code if is_retryable(status) => ConnectError::FailedWithStatus(code),

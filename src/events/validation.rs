@@ -281,6 +281,15 @@ impl Validator {
         outcome.ok_or(ExchangeError::NotAllowed)?.into_origin()
     }
 
+    /// Fails unless the handler passes a new validation. No other event waits for it, or learns of its result.
+    pub(super) async fn validate_afresh(&self) -> Result<(), ExchangeError> {
+        match (self.validate)().await {
+            Verdict::Allowed(_) => Ok(()),
+            Verdict::NoRoute => Err(ExchangeError::NoRoute),
+            Verdict::Refused | Verdict::Unanswered => Err(ExchangeError::NotAllowed),
+        }
+    }
+
     /// Returns a receiver for the result of the validation in flight, and starts one if there is none. The
     /// validation runs to completion even if all waiters are dropped.
     fn join_or_start(&self, state: &mut State) -> watch::Receiver<Option<Outcome>> {

@@ -44,8 +44,8 @@ async fn a_retryable_failure_is_retried_with_the_same_id() {
 }
 
 #[tokio::test]
-async fn a_non_retryable_status_completes_the_notification() {
-    for code in [204, 302, 400, 404] {
+async fn a_success_or_a_second_refusal_completes_the_notification() {
+    for (code, attempts) in [(204, 1), (302, 2), (400, 2), (404, 2)] {
         let application = FakeApplication::start(move |_| status(code)).await;
         assert!(
             application
@@ -53,7 +53,7 @@ async fn a_non_retryable_status_completes_the_notification() {
                 .disconnected(&hub(), disconnected("c"))
                 .await
         );
-        assert_eq!(application.events().len(), 1, "{code}");
+        assert_eq!(application.events().len(), attempts, "{code}");
     }
 }
 
