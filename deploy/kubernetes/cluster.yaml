@@ -120,6 +120,9 @@ spec:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
             capabilities: { drop: [ALL] }
+          # The gateway derives its limits from the memory that it finds at its start.
+          resizePolicy:
+            - { resourceName: memory, restartPolicy: RestartContainer }
           env:
             # [::] accepts IPv4 and IPv6, whichever the cluster has.
             - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }

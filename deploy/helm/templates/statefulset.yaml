@@ -54,6 +54,9 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           {{- include "oncewire.container" . | nindent 10 }}
+          # The gateway derives its limits from the memory that it finds at its start.
+          resizePolicy:
+            - { resourceName: memory, restartPolicy: RestartContainer }
           env:
             {{- include "oncewire.env" . | nindent 12 }}
           volumeMounts:

@@ -53,8 +53,16 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limits = cgroups
         .lines()
         .flat_map(limit_files)
-        .filter_map(|file| read(&file)?.trim().parse().ok());
+        .filter_map(|file| limit_in(&read(&file)?));
     limits.chain(physical).min()
+}
+
+/// Returns the limit in a cgroup's file. That of `memory.stat` includes the ancestors that a container can't see, such as
+/// its task on ECS.
+fn limit_in(text: &str) -> Option<u64> {
+    let mut lines = text.lines();
+    let inherited = lines.find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    inherited.unwrap_or(text).trim().parse().ok()
 }
 
 /// Returns the files that may hold a memory limit for the cgroup that `line` of `/proc/self/cgroup` names.
@@ -67,7 +75,9 @@ fn limit_files(line: &str) -> Vec<PathBuf> {
     };
     let names: &[&str] = match controllers {
         "" => &["memory.max", "memory.high"],
-        _ if controllers.split(',').any(|name| name == "memory") => &["memory.limit_in_bytes"],
+        _ if controllers.split(',').any(|name| name == "memory") => {
+            &["memory.limit_in_bytes", "memory.stat"]
+        }
         _ => &[],
     };
     let mount = Path::new("/sys/fs/cgroup").join(controllers);
@@ -100,6 +110,18 @@ mod tests {
                 .map(|(_, text)| (*text).to_owned())
         };
         budget_bytes(memory_bytes(read)) / MIB
+    }
+
+    #[test]
+    fn a_container_inherits_the_limit_of_its_task() {
+        let files = [
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            (
+                "memory/memory.stat",
+                "cache 5\nhierarchical_memory_limit 536870912\nhierarchical_memsw_limit 1\n",
+            ),
+        ];
+        assert_eq!(budget_mib("9:memory:/ecs/task/container\n", &files), 128);
     }
 
     #[test]
