@@ -302,7 +302,10 @@ fn errors_say_what_to_do_and_show_no_secret() {
         1,
         "the gateway's message_bytes_max is 1048576",
     );
-    assert_exits(send("json", b"{"), 2, "not valid JSON");
+    assert_exits(send("json", b"{"), 2, "write one message per line");
+    assert_exits(send("json", b"[1, NaN]"), 2, "expected value at column 5");
+    assert_exits(send("text", b"h\0i\0"), 2, "it has a NUL");
+    assert_eq!(send("json", "\u{feff}1\n\u{feff}2\n".as_bytes()).0, 0);
     assert_exits(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
     assert_exits(
         send("binary", &vec![b'!'; (16 << 20) + 1]),

@@ -33,12 +33,26 @@ fn spawn_reader(read: fn(&mut Text) -> io::Result<Option<String>>) -> Input {
     std::thread::spawn(move || {
         let mut input = Text::new(BufReader::with_capacity(READ_BYTES_MAX, io::stdin()));
         while let Some(text) = read(&mut input).transpose() {
-            if sender.blocking_send(text).is_err() {
+            if sender.blocking_send(text.and_then(clean)).is_err() {
                 return;
             }
         }
     });
     receiver
+}
+
+/// Removes the byte order marks of files that `cat` has joined. Fails at a NUL, which no text file has.
+fn clean(mut text: String) -> io::Result<String> {
+    const MARK: char = '\u{feff}';
+    if text.contains('\0') {
+        return Err(io::Error::other(
+            "it has a NUL, as UTF-16 without a byte order mark does: save it as UTF-8",
+        ));
+    }
+    if text.contains(MARK) {
+        text = text.replace(MARK, "");
+    }
+    Ok(text)
 }
 
 /// Reads the whole characters that have arrived, at least one, or `None` at the end of the input. Fails if the input

@@ -249,7 +249,7 @@ fn publish_failure(name: Name, error: &Error, later_count: usize) -> Failure {
     }
 }
 
-fn parse_content(args: &SendArgs, data: &str) -> Result<Content, &'static str> {
+fn parse_content(args: &SendArgs, data: &str) -> Result<Content, String> {
     let mut content = Content::from(parse_payload(args.data_type, data)?);
     if let Some(id) = &args.id {
         content = content.id(id);
@@ -260,14 +260,15 @@ fn parse_content(args: &SendArgs, data: &str) -> Result<Content, &'static str> {
     Ok(content)
 }
 
-fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, &'static str> {
+fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, String> {
     match data_type {
         DataType::Text => Ok(Payload {
             kind: PayloadKind::Text,
             bytes: data.to_owned().into(),
         }),
-        DataType::Json => Payload::json(data.trim().to_owned().into())
-            .ok_or("the data is not valid JSON, is null, or is nested too deeply"),
+        DataType::Json => {
+            Payload::json(data.trim().to_owned().into()).ok_or_else(|| json_problem(data))
+        }
         DataType::Binary => {
             let bytes = BASE64_STANDARD
                 .decode(data.trim())
@@ -276,6 +277,19 @@ fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, &'static st
                 kind: PayloadKind::Binary,
                 bytes: bytes.into(),
             })
+        }
+    }
+}
+
+/// Says why `data` is no JSON message.
+fn json_problem(data: &str) -> String {
+    match serde_json::from_str::<serde::de::IgnoredAny>(data) {
+        Ok(_) => "the data is null, or is nested too deeply".to_owned(),
+        Err(error) => {
+            let reason = error
+                .to_string()
+                .replace(" at line 1 column ", " at column ");
+            format!("the data is not valid JSON ({reason}): write one message per line")
         }
     }
 }
