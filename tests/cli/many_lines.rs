@@ -25,6 +25,8 @@ async fn lines_share_syncs_and_arrive_once_and_in_order() {
     let before = sync_count(&dev).await;
     let sent = with_input(&mut dev.command(&["send", "g"]), lines(0..5_000));
     assert_exits(sent, 0, "");
+    // The gateway caches its metrics for a second, in which a fast machine has sent everything.
+    crate::support::wait_until(async || sync_count(&dev).await > before).await;
     let syncs = sync_count(&dev).await - before;
     assert!((1..2_500).contains(&syncs), "{syncs} syncs");
     for number in 0..5_000 {
