@@ -389,6 +389,7 @@ fn upstream() -> impl Strategy<Value = Upstream> {
                     ack_id,
                     no_echo,
                     ttl_seconds,
+                    age_seconds: 0,
                     is_latest: false,
                 }
             }),
@@ -565,6 +566,7 @@ fn ack_error() -> impl Strategy<Value = AckError> {
         ErrorName::Stale,
         ErrorName::NotFound,
         ErrorName::NotKept,
+        ErrorName::Expired,
         ErrorName::Cancelled,
         ErrorName::Compacted,
         ErrorName::StreamNotFound,

@@ -114,6 +114,7 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
         ttl_seconds,
         payload,
         metadata,
+        is_job_despite_exclusions: false,
         is_latest,
     });
     build_response(request, execute(api, request, action, &body.bytes).await?)

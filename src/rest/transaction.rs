@@ -180,6 +180,7 @@ fn parse_message(json: &[u8]) -> Result<Sent, String> {
         ttl_seconds,
         payload,
         metadata,
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }

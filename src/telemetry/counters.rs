@@ -162,6 +162,8 @@ label_values! {
         Forbidden = "forbidden",
         /// The publisher's producer epoch is not the current one.
         Stale = "stale",
+        /// The time to live of a publish had passed.
+        Expired = "expired",
         /// A join asked for the messages after a position, and they are no longer kept.
         Compacted = "compacted",
         /// The request is unsupported or exceeds a limit.

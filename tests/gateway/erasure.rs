@@ -723,6 +723,7 @@ async fn a_closed_hub_is_opened_only_if_it_has_something_to_erase() {
             ttl_seconds: 0,
             payload: Payload::text(text.into()).unwrap(),
             metadata: Metadata::default(),
+            is_job_despite_exclusions: false,
             is_latest: false,
         });
         hub.execute(send, None).await.unwrap();

@@ -472,7 +472,7 @@ impl Client {
         let state = content.state.take();
         let is_latest = std::mem::take(&mut content.is_latest);
         let message = content.into_message(group)?;
-        Ok((message.into_request(UNASSIGNED, is_latest), state))
+        Ok((message.into_request(UNASSIGNED, is_latest, 0), state))
     }
 
     /// Validates and returns the name, payload and metadata of an event or invocation.

@@ -82,6 +82,9 @@ impl Content {
 
     /// Sets the time after which the message is no longer delivered, up to 300 seconds. With the default of
     /// 0, the message does not expire.
+    ///
+    /// The time runs from the call of `publish`, which fails with the name `Expired` if the gateway gets the message too
+    /// late. In a transaction, with a state, and after a restart, it runs from the message's arrival.
     pub fn ttl_seconds(mut self, seconds: u16) -> Self {
         self.ttl_seconds = seconds;
         self

@@ -580,6 +580,11 @@ fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>)
             }
             if let Body::Message(MessageRecord::Sent(sent)) = &mut body {
                 sent.is_latest = sent.is_latest && ctx.role.allows_second_version(ctx.state);
+                sent.is_job_despite_exclusions =
+                    matches!(sent.selection.audience, Audience::Group(_))
+                        && sent.selection.filter.is_none()
+                        && !sent.selection.excluded.is_empty()
+                        && ctx.role.allows_third_version(ctx.state);
             }
             body
         }

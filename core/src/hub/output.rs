@@ -146,6 +146,10 @@ impl Attachment {
     /// Returns `None` if the payload does not have the form of the hub's pings, or if this socket has no
     /// unanswered ping from the hub.
     pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
+        if let Ok(id) = payload.try_into() {
+            let mut outbox = self.outbox.lock();
+            outbox.on_state_pong(self.session.attach_id, u64::from_be_bytes(id));
+        }
         let ping = Ping::from_bytes(payload)?;
         let is_accepted = self.outbox.lock().on_pong(self.session.attach_id);
         is_accepted.then_some(ping)

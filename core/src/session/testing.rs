@@ -128,8 +128,10 @@ pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
             1 => FrameKind::Text,
             2 => FrameKind::Binary,
             9 => {
-                let Ping { through, sent_at } = Ping::from_bytes(payload).unwrap();
-                received.push(format!("ping {} {}", through.0, sent_at.0));
+                // The others follow frames of group state.
+                if let Some(Ping { through, sent_at }) = Ping::from_bytes(payload) {
+                    received.push(format!("ping {} {}", through.0, sent_at.0));
+                }
                 bytes = rest;
                 continue;
             }

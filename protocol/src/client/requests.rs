@@ -99,6 +99,8 @@ pub(super) struct PendingRequest {
     /// The time at which the ack timeout or the retry pause ends (see `wait_reason`), or `None` if no timer
     /// is running.
     deadline: Option<ClientTime>,
+    /// The time at which the time to live of a publish began, if each attempt tells its age.
+    ages_from: Option<ClientTime>,
 }
 
 impl PendingRequest {
@@ -116,6 +118,7 @@ impl PendingRequest {
             retries: 0,
             retry_pause_ms: None,
             deadline: None,
+            ages_from: None,
         }
     }
 
@@ -359,11 +362,43 @@ impl Client {
             return;
         };
         pending.mark_sent(now);
-        let frame = pending.frame.clone();
+        let mut frame = pending.frame.clone();
+        let age_seconds = pending
+            .ages_from
+            .map_or(0, |start| now.0.saturating_sub(start.0) / 1_000);
+        if age_seconds > 0 {
+            frame = self.with_age(&frame, age_seconds).unwrap_or(frame);
+        }
         let deadline = self.settings.ack_timeout_ms.map(|ms| now.plus_ms(ms));
         self.requests.set_deadline(position, deadline);
         self.send(frame);
         self.expect_response(now);
+    }
+
+    /// Lets the time to live of a pending publish run from `now`, and not from its arrival at the gateway. If that time has
+    /// passed, an attempt that the gateway takes for new is refused with `Expired`.
+    pub fn start_time_to_live(&mut self, now: ClientTime, ack_id: AckId) {
+        let position = self.requests.find(ack_id);
+        if let Some(pending) = position.and_then(|position| self.requests.get_mut(position)) {
+            pending.ages_from = Some(now);
+        }
+    }
+
+    /// Returns `frame` with an age, unless it is no publish, or would then exceed the gateway's limit.
+    fn with_age(&self, frame: &Frame, seconds: u64) -> Option<Frame> {
+        let mut request = wire::decode_upstream(self.encoding(), frame.kind, &frame.data).ok()?;
+        let Upstream::SendToGroup { age_seconds, .. } = &mut request else {
+            return None;
+        };
+        *age_seconds = seconds.try_into().unwrap_or(u16::MAX);
+        let aged = self.encode(&request);
+        let limit = self
+            .terms
+            .as_ref()
+            .and_then(|terms| terms.message_bytes_max);
+        limit
+            .is_none_or(|limit| aged.data.len() <= limit as usize)
+            .then_some(aged)
     }
 
     /// Resends all pending requests after a resume, in their original order.

@@ -34,6 +34,8 @@ pub enum ErrorName {
     /// The request depends on something that has been superseded, such as a producer's epoch or a lease, and
     /// was not executed. A retry can't succeed. An Oncewire extension.
     Stale,
+    /// The time to live of a publish has passed before it could be executed. An Oncewire extension.
+    Expired,
     /// The subscription does not exist, or has been deleted. An Oncewire extension.
     NotFound,
     /// The invocation was executed, but its response is not stored. An Oncewire extension.
@@ -75,6 +77,7 @@ impl ErrorName {
             Self::BadRequest => "BadRequest",
             Self::TooManyRequests => "TooManyRequests",
             Self::Stale => "Stale",
+            Self::Expired => "Expired",
             Self::NotFound => "NotFound",
             Self::NotKept => "NotKept",
             Self::Cancelled => "Cancelled",
@@ -98,6 +101,7 @@ impl ErrorName {
             Self::BadRequest,
             Self::TooManyRequests,
             Self::Stale,
+            Self::Expired,
             Self::NotFound,
             Self::NotKept,
             Self::Cancelled,

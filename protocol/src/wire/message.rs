@@ -53,6 +53,8 @@ pub enum Upstream {
         /// If true, the message replaces the session's earlier such message to this group, for each receiver that has not
         /// acknowledged that one. An Oncewire extension.
         is_latest: bool,
+        /// How much of `ttl_seconds` has passed before this attempt, in seconds. An Oncewire extension.
+        age_seconds: u16,
     },
     /// Publishes several messages, settles deliveries from subscriptions, and acknowledges messages that the
     /// client has received, all or nothing. An Oncewire extension.
@@ -179,7 +181,12 @@ pub struct TransactionMessage {
 
 impl TransactionMessage {
     /// Returns the request that publishes this message on its own, outside a transaction.
-    pub fn into_request(self, ack_id: Option<AckId>, is_latest: bool) -> Upstream {
+    pub fn into_request(
+        self,
+        ack_id: Option<AckId>,
+        is_latest: bool,
+        age_seconds: u16,
+    ) -> Upstream {
         Upstream::SendToGroup {
             group: self.group,
             payload: self.payload,
@@ -188,6 +195,7 @@ impl TransactionMessage {
             no_echo: self.no_echo,
             ttl_seconds: self.ttl_seconds,
             is_latest,
+            age_seconds,
         }
     }
 }

@@ -51,6 +51,7 @@ pub fn decode_send_to_group(
         ack_id: None,
         no_echo: target.no_echo,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     })
 }

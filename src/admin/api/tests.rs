@@ -170,6 +170,7 @@ async fn an_audit_in_several_batches_counts_each_session_once() {
         ttl_seconds: 0,
         payload,
         metadata,
+        is_job_despite_exclusions: false,
         is_latest: false,
     };
     fixture.hub.execute(Action::send(sent), None).await.unwrap();

@@ -30,6 +30,7 @@ use oncewire_core::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter};
 use oncewire_core::session::Principal;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, Encoding, HubName};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -45,11 +46,15 @@ use parser::ParserSettings;
 pub(super) use partial_messages::PartialMessages;
 use reader::Reader;
 pub(super) use sdk::{Candidate, NamedSdk};
-use streams::{PlainStream, TlsStream};
+use streams::{PlainStream, Reset, TlsStream};
 use writer::{ReadHalf, Writer};
 
 /// The time that a client gets to read the remaining output and reply to a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(CLOSE_WAIT_MS);
+
+/// The kernel's receive buffer of a WebSocket, in bytes. Linux doubles it, and would otherwise let it grow to megabytes.
+/// It is the most that Linux has long allowed by default, and carries about 20 Mbit/s at a round trip of 100 ms.
+const RECEIVE_BUFFER_BYTES: usize = 208 * 1024;
 
 /// The settings of one socket.
 pub(super) struct Settings {
@@ -120,6 +125,13 @@ pub(super) struct SocketSetup<'a> {
 impl SocketSetup<'_> {
     /// Spawns the socket's task on `stream`.
     pub(super) fn start(self, stream: Stream) {
+        let tcp = match &stream {
+            Stream::Plain(stream) => stream,
+            Stream::Tls(stream) => stream.tcp(),
+        };
+        if let Err(error) = SockRef::from(tcp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES) {
+            tracing::debug!(%error, "can't limit the receive buffer");
+        }
         match stream {
             Stream::Plain(stream) => self.start_on(PlainStream(stream)),
             Stream::Tls(stream) => self.start_on(TlsStream(stream)),
@@ -127,7 +139,10 @@ impl SocketSetup<'_> {
     }
 
     /// Wraps the connection for fault injection if the hub has an injector, and spawns the task.
-    fn start_on(mut self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + Sync + 'static) {
+    fn start_on(
+        mut self,
+        stream: impl AsyncRead + AsyncWrite + Reset + Unpin + Send + Sync + 'static,
+    ) {
         let link = Link::new();
         let Some(faults) = self.settings.faults.take() else {
             return self.spawn_task(stream, link);
@@ -152,7 +167,11 @@ impl SocketSetup<'_> {
         self.spawn_task(tokio::io::join(read_half, write_half), link);
     }
 
-    fn spawn_task(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, link: Link) {
+    fn spawn_task(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Reset + Unpin + Send + 'static,
+        link: Link,
+    ) {
         let Self {
             tasks,
             read_ahead,

@@ -11,6 +11,31 @@ use tokio::net::TcpStream;
 
 use crate::edge::tls;
 
+/// A connection that can be reset.
+pub(super) trait Reset {
+    /// Makes the drop of the connection discard what is unsent. Otherwise the kernel keeps that for minutes, for a client
+    /// that does not read. Azure's Python SDK doesn't resume after a reset, so this is only for a session that is over.
+    fn reset_on_drop(&self);
+}
+
+impl Reset for PlainStream {
+    fn reset_on_drop(&self) {
+        // If this fails, the connection is closed as usual.
+        let _ = self.0.set_zero_linger();
+    }
+}
+
+impl Reset for TlsStream {
+    fn reset_on_drop(&self) {
+        let _ = self.0.tcp().set_zero_linger();
+    }
+}
+
+/// A connection with simulated faults is only closed.
+impl<R, W> Reset for tokio::io::Join<R, W> {
+    fn reset_on_drop(&self) {}
+}
+
 /// A TCP connection. It tries each write immediately, and looks at its readiness only if the write would block. The
 /// send buffer nearly always has space, so a write usually costs only the system call.
 pub(super) struct PlainStream(pub TcpStream);

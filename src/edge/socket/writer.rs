@@ -27,6 +27,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::CLOSE_TIMEOUT;
 use super::compression::run_deflations;
+use super::streams::Reset;
 use crate::edge::admission::SocketSlot;
 use crate::engine::{HubClock, Lane, QueuedSocket, WriteQueue};
 use crate::telemetry::Direction;
@@ -79,7 +80,7 @@ struct ConnectionGuard<S> {
     _link: WriterGuard,
 }
 
-impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
+impl<S: AsyncWrite + Reset + Unpin + Send + 'static> Writer<S> {
     pub(super) fn new(
         stream: S,
         driver: SocketWriter,
@@ -160,10 +161,13 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
                     if timer.deadline() != *deadline {
                         timer.as_mut().reset(*deadline);
                     }
-                    if handshake.poll(io, context).is_pending()
-                        && timer.as_mut().poll(context).is_pending()
-                    {
-                        break;
+                    if handshake.poll(io, context).is_pending() {
+                        if timer.as_mut().poll(context).is_pending() {
+                            break;
+                        }
+                        if handshake.is_final() {
+                            io.0.reset_on_drop();
+                        }
                     }
                     return Poll::Ready(());
                 }
@@ -178,7 +182,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin + Send + 'static> Wake for Writer<S> {
+impl<S: AsyncWrite + Reset + Unpin + Send + 'static> Wake for Writer<S> {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -190,7 +194,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Wake for Writer<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin + Send + 'static> QueuedSocket for Writer<S> {
+impl<S: AsyncWrite + Reset + Unpin + Send + 'static> QueuedSocket for Writer<S> {
     fn write(self: Arc<Self>) -> usize {
         // Taken and not borrowed, so that a panic leaves no bytes behind for another client.
         let mut scratch = SCRATCH.take().unwrap_or_default();
@@ -215,7 +219,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> QueuedSocket for Writer<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
+impl<S: AsyncWrite + Reset + Unpin + Send + 'static> Writer<S> {
     /// Lets the driver write what it can, and sets the timer that it asks for.
     fn write_frames(self: &Arc<Self>, scratch: &mut Scratch) {
         let mut state = self.state.lock();
@@ -246,12 +250,18 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
 
 impl<S> State<S> {
     /// Stops writing frames, and starts the closing handshake if `close_mode` has one.
-    fn end(&mut self, close_mode: CloseMode) {
+    fn end(&mut self, close_mode: CloseMode)
+    where
+        S: Reset,
+    {
         let mut next = Phase::Closed;
-        if let Phase::Open(io, driver) = std::mem::replace(&mut self.phase, Phase::Closed)
-            && let Some(handshake) = driver.end(close_mode)
-        {
-            next = Phase::Closing(io, Box::new(handshake), Instant::now() + CLOSE_TIMEOUT);
+        if let Phase::Open(io, driver) = std::mem::replace(&mut self.phase, Phase::Closed) {
+            let is_abandoned = driver.is_blocked() && driver.is_final();
+            if let Some(handshake) = driver.end(close_mode) {
+                next = Phase::Closing(io, Box::new(handshake), Instant::now() + CLOSE_TIMEOUT);
+            } else if is_abandoned {
+                io.0.reset_on_drop();
+            }
         }
         self.enter(next);
     }
@@ -324,6 +334,10 @@ mod tests {
     use crate::edge::admission::SocketRegistry;
 
     const PING_INTERVAL: Duration = Duration::from_secs(20);
+
+    impl Reset for DuplexStream {
+        fn reset_on_drop(&self) {}
+    }
 
     /// Returns a writer with its link and its session's outbox.
     fn writer(io: DuplexStream) -> (Arc<Writer<DuplexStream>>, Link, SharedOutbox) {

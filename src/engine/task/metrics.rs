@@ -231,6 +231,7 @@ fn ack_result(error: ErrorName) -> AckResult {
         }
         ErrorName::Compacted => AckResult::Compacted,
         ErrorName::Stale => AckResult::Stale,
+        ErrorName::Expired => AckResult::Expired,
         // Of these errors, the gateway puts only `InternalServerError` into an ack.
         ErrorName::InternalServerError
         | ErrorName::NotKept

@@ -179,6 +179,7 @@ impl Queue {
             ttl_seconds: 0,
             payload: Payload::text(text.to_owned().into()).unwrap(),
             metadata: Metadata::default(),
+            is_job_despite_exclusions: false,
             is_latest: false,
         };
         self.hub.execute(Action::send(sent), None).await.unwrap();

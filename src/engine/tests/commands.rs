@@ -24,6 +24,7 @@ fn filtered_send(values: usize) -> Action {
             bytes: Bytes::from_static(b"filtered"),
         },
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }

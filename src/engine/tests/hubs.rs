@@ -135,6 +135,7 @@ fn send_to_all() -> Action {
             bytes: Bytes::from_static(b"to all"),
         },
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }

@@ -223,6 +223,7 @@ fn publish(text: &'static str, ack_id: u64) -> Upstream {
         ack_id: Some(ack_id),
         no_echo: false,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     }
 }

@@ -78,6 +78,7 @@ fn send_with(key: &str, id: &str) -> Action {
             bytes: Bytes::from_static(b"hi"),
         },
         metadata: Metadata::new([(key, id)]).unwrap(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }
@@ -169,6 +170,7 @@ fn sent_to(group: &str) -> Sent {
             bytes: Bytes::from_static(b"hi"),
         },
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     }
 }

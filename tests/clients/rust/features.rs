@@ -606,3 +606,29 @@ fn a_latest_value_replaces_an_unread_one_and_a_transaction_refuses_it() {
         });
     }
 }
+
+#[test]
+fn a_publish_that_is_resent_after_its_time_to_live_is_expired_unless_it_was_stored() {
+    run(Setup::Json, async |hub| {
+        let reader = hub.bystander(&["g"]).await;
+        let (client, _events) = Events::connect(hub.builder()).await;
+        let publish = async |text, seconds| {
+            let content = Content::text(text).ttl_seconds(seconds);
+            client.enqueue("g", content).await.unwrap()
+        };
+        hub.stall(Direction::ServerToClient);
+        let stored = publish("stored", 3).await;
+        with_timeout(reader.next_message()).await.unwrap();
+        hub.stall(Direction::ClientToServer);
+        let late = publish("late", 1).await;
+        let in_time = publish("end", 300).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        hub.cut().await;
+
+        assert!(with_timeout(stored).await.unwrap().is_duplicate);
+        let error = with_timeout(late).await.unwrap_err();
+        assert_eq!(error.name(), Some(ErrorName::Expired));
+        with_timeout(in_time).await.unwrap();
+        assert_eq!(texts_until_end(&reader).await, [""; 0]);
+    });
+}

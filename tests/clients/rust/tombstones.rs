@@ -284,6 +284,7 @@ fn the_next_process_asks_after_the_session_has_expired_and_the_gateway_has_crash
                 ack_id: Some(100),
                 no_echo: false,
                 ttl_seconds: 0,
+                age_seconds: 0,
                 is_latest: false,
             };
             let last = client.try_request(chosen.clone()).unwrap();

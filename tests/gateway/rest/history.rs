@@ -263,6 +263,7 @@ async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
         ttl_seconds: 0,
         payload: Payload::text(vec![b'x'; 1_000_000].into()).unwrap(),
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     });
     let mut sent = 0;

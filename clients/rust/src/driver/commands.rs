@@ -125,7 +125,19 @@ impl Driver {
             input,
             _capacity: capacity,
         };
+        let has_ttl = matches!(
+            request,
+            Upstream::SendToGroup {
+                ttl_seconds: 1..,
+                ..
+            }
+        );
         self.session.submit_as(ack_id, is_chosen, request, origin);
+        // A state says that its message is done, so that message must not expire here.
+        if has_ttl && !has_state {
+            let now = self.session.now();
+            self.session.protocol.start_time_to_live(now, ack_id);
+        }
         self.session.outstanding[&ack_id].has_state = has_state;
     }
 

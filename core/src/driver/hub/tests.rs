@@ -149,6 +149,7 @@ impl Fixture {
                 ack_id: Some(ack_id),
                 no_echo: false,
                 ttl_seconds: 0,
+                age_seconds: 0,
                 is_latest: false,
             };
             Request { message, bytes }

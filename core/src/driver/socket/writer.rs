@@ -467,6 +467,11 @@ impl SocketWriter {
         WriteStep::Wrote
     }
 
+    /// Returns true if no client can resume the socket's session.
+    pub fn is_final(&self) -> bool {
+        self.outbox.lock().is_final()
+    }
+
     /// Stops writing. If it is the gateway that ends the socket, records the cause in the link, for the
     /// reader to report. A broken connection needs no such record, because the reader detects it too. Returns
     /// the closing handshake to run, or `None` for `CloseMode::Abort`.
@@ -506,6 +511,11 @@ pub struct CloseHandshake {
 }
 
 impl CloseHandshake {
+    /// See [`SocketWriter::is_final`].
+    pub fn is_final(&self) -> bool {
+        self.writer.is_final()
+    }
+
     /// Completes when the reader has ended, normally because the client closed its side, or when a write
     /// fails. The caller enforces the time limit.
     pub fn poll(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Poll<()> {

@@ -432,7 +432,7 @@ pub fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
 /// Called with the requests from one read of a socket, before they are queued. May remove some.
 #[inline]
 pub fn on_received(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
-    retry_guard::on_received(&mut ctx.sessions[key], ctx.now, &ctx.state.rules);
+    retry_guard::on_received(&mut ctx.sessions[key], requests, ctx.now, &ctx.state.rules);
     invocations::apply_cancels(ctx, key, requests);
 }
 

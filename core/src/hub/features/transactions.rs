@@ -85,6 +85,7 @@ fn into_item(message: TransactionMessage) -> TransactionItem {
             ttl_seconds,
             payload,
             metadata,
+            is_job_despite_exclusions: false,
             is_latest: false,
         },
         no_echo,

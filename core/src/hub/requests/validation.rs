@@ -22,7 +22,9 @@ use crate::log::{
 };
 use crate::session::{AckIdStatus, Rejection, Slot, reused_ack_id_error, rewind_refusal};
 use crate::wire::limits::MEMBER_METADATA_BYTES_MAX;
-use crate::wire::{AckError, Close, Downstream, Encoding, GroupName, Metadata, Upstream};
+use crate::wire::{
+    AckError, Close, Downstream, Encoding, ErrorName, GroupName, Metadata, Upstream,
+};
 
 /// Moves queued requests into `batch`, until it is full.
 pub fn fill(batch: &mut Batch) {
@@ -88,6 +90,7 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
             no_echo,
             ttl_seconds,
             is_latest,
+            age_seconds,
             ack_id,
         } => {
             batch.require_permission(Permission::SendToGroup, group, "send to group")?;
@@ -97,7 +100,7 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
                 user_id: identity.user_id.clone(),
                 groups: vec![group.clone()],
                 no_echo: *no_echo,
-                ttl_seconds: *ttl_seconds,
+                ttl_seconds: ttl_seconds.saturating_sub(*age_seconds),
                 payload: payload.clone(),
                 metadata: metadata.clone(),
                 client: batch.session.features.unechoed_client(*no_echo),
@@ -176,6 +179,8 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
 
     order::check(batch, ack, &body, arrived_at)?;
     check_features(batch, ack, &body)?;
+    // This follows the message ids, so that a message that is stored already is never called expired.
+    check_age(request)?;
     // This comes last, because it counts the messages of a record that passes.
     check_backlogs(batch, ack, &body)?;
     Ok(batch.append(ack, body))
@@ -264,6 +269,21 @@ fn leave(batch: &mut Batch, group: &GroupName) -> Result<Body, Refusal> {
         connection_id: batch.session.identity.connection_id.clone(),
         groups: vec![group.clone()],
     }))
+}
+
+/// Refuses a publish whose time to live has passed on its way here.
+fn check_age(request: &Upstream) -> Result<(), Refusal> {
+    match request {
+        Upstream::SendToGroup {
+            ttl_seconds: ttl @ 1..,
+            age_seconds,
+            ..
+        } if age_seconds >= ttl => {
+            let message = "The message's time to live has passed, so it was not published.";
+            Err(Refusal::Invalid(AckError::new(ErrorName::Expired, message)))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a record that a feature's hub-wide state rejects, for example because its message id has been used.

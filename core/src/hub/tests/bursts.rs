@@ -61,6 +61,7 @@ fn requests(steps: &[Step], last_ack_id: &mut u64) -> Vec<Upstream> {
                         ack_id: Some(ack_id),
                         no_echo,
                         ttl_seconds,
+                        age_seconds: 0,
                         is_latest: false,
                     });
                 }

@@ -132,6 +132,7 @@ fn r5_time_to_live_counts_from_the_records_time_and_is_checked_on_transmit() {
             ack_id,
             no_echo,
             ttl_seconds: seconds,
+            age_seconds: 0,
             is_latest: false,
         },
         other => other,

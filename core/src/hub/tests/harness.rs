@@ -796,6 +796,7 @@ pub(super) fn publish(ack_id: impl Into<Option<u64>>, name: &str, text: &str) ->
         ack_id: ack_id.into(),
         no_echo: false,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     }
 }
@@ -818,6 +819,7 @@ pub(super) fn publish_with_id(ack_id: u64, id: &str, text: &str) -> Upstream {
         ack_id: Some(ack_id),
         no_echo: false,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     }
 }
@@ -946,6 +948,7 @@ pub(super) fn send_action(selection: Selection, text: &str) -> Action {
         ttl_seconds: 0,
         payload,
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }

@@ -28,6 +28,7 @@ fn send_with(selection: Selection, text: &str, metadata: &[(&str, &str)]) -> Act
         ttl_seconds: 0,
         payload: text_payload(text),
         metadata,
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }
@@ -657,6 +658,7 @@ fn the_ids_in_a_transaction_of_the_application_are_checked_too() {
                 ttl_seconds: 0,
                 payload: text_payload(text),
                 metadata: Metadata::new([(MESSAGE_ID_KEY, *id)]).unwrap(),
+                is_job_despite_exclusions: false,
                 is_latest: false,
             },
             no_echo: false,

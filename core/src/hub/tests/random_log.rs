@@ -440,6 +440,7 @@ impl LogWriter {
                 let selection = selection_spec.selection();
                 let body = match kind {
                     CommandKind::Send(is_latest) => Body::Message(MessageRecord::Sent(Sent {
+                        is_job_despite_exclusions: false,
                         is_latest: *is_latest && matches!(selection.audience, Audience::Group(_)),
                         selection,
                         ttl_seconds: 0,
@@ -644,6 +645,7 @@ impl LogWriter {
             ttl_seconds: 0,
             payload: text_payload(text),
             metadata,
+            is_job_despite_exclusions: false,
             is_latest: false,
         };
         let id_metadata = |id: u8| Metadata::new([(MESSAGE_ID_KEY, id.to_string())]).unwrap();

@@ -83,11 +83,15 @@ fn only_a_publish_whose_receipt_was_lost_can_be_retried() {
 #[test]
 fn any_other_publish_clears_the_suspects_for_good() {
     for restart in RESTARTS {
-        for ack_id in [Some(2), None] {
+        for off in [
+            publish(2, "g", "off"),
+            publish(None, "g", "off"),
+            transaction(2, &[("g", "off")], None),
+        ] {
             let (mut world, alice) = world_with_sdk(true);
             world.publish_with_receipt(&alice, 1, "on");
             let alice = world.resume_sdk(&alice, "secret");
-            world.round_trip(&alice, publish(ack_id, "g", "off"));
+            world.round_trip(&alice, off);
             restart(&mut world);
             let alice = world.resume_sdk(&alice, "secret");
             world.publish_with_receipt(&alice, 3, "on");

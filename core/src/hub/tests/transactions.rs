@@ -327,6 +327,7 @@ fn the_application_reaches_every_kind_of_audience_once() {
                 ttl_seconds: 0,
                 payload,
                 metadata: Metadata::default(),
+                is_job_despite_exclusions: false,
                 is_latest: false,
             },
             no_echo: false,

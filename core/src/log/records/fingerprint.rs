@@ -79,6 +79,7 @@ impl Fingerprint {
                 no_echo,
                 ttl_seconds,
                 is_latest,
+                age_seconds: _,
             } => {
                 if *is_latest {
                     head.tag(13);
@@ -475,6 +476,7 @@ mod tests {
             ack_id: Some(1),
             no_echo: false,
             ttl_seconds: 0,
+            age_seconds: 0,
             is_latest: false,
         }
     }
@@ -602,6 +604,7 @@ mod tests {
             ack_id: Some(9),
             no_echo: true,
             ttl_seconds: 300,
+            age_seconds: 0,
             is_latest: false,
         };
         let event = Upstream::Event {
@@ -711,6 +714,7 @@ mod tests {
                 ttl_seconds: 9,
                 payload: payload(),
                 metadata: Metadata::new([("trace", "a1"), ("Oncewire-Message-ID", "m-1")]).unwrap(),
+                is_job_despite_exclusions: false,
                 is_latest: false,
             }));
             let id = 0x7750_f1b1_2fc6_8e14_f3c6_0f54_a922_44ad;

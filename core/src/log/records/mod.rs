@@ -103,7 +103,7 @@ use size::Size;
 
 /// The version of records and checkpoints that added `Upgraded`, `HistoryCut`, `DeadLetters`, `is_latest` and `is_hidden`.
 pub const SECOND_VERSION: u8 = 2;
-/// The version that added receipts for Azure's SDKs, and group state.
+/// The version that added receipts for Azure's SDKs, group state, and `is_job_despite_exclusions`.
 pub const THIRD_VERSION: u8 = 3;
 /// The highest version of the records that this build reads and writes.
 pub const RECORD_VERSION: u8 = 3;
@@ -162,6 +162,7 @@ impl Record {
             Body::Message(MessageRecord::Published(published)) => {
                 published.has_receipt || published.clears_suspects
             }
+            Body::Message(MessageRecord::Sent(sent)) => sent.is_job_despite_exclusions,
             Body::Session(record) => matches!(record, SessionRecord::GroupState { .. }),
             body => matches!(body, Body::GroupStatesSent(_)),
         };

@@ -90,6 +90,9 @@ pub struct Sent {
     /// session that receives it. Since version 2.
     #[cbor(n(4), skip_if = "cbor::is_false")]
     pub is_latest: bool,
+    /// If true, the group's subscriptions take the message although it excludes connections. Since version 3.
+    #[cbor(n(5), skip_if = "cbor::is_false")]
+    pub is_job_despite_exclusions: bool,
 }
 
 impl Sent {

@@ -93,6 +93,7 @@ impl Transaction {
                     ttl_seconds: 0,
                     payload: Payload::empty_text(),
                     metadata: Metadata::default(),
+                    is_job_despite_exclusions: false,
                     is_latest: false,
                 };
             }

@@ -57,6 +57,7 @@ mod resume_check;
 mod sequence_ids;
 mod shared_message;
 mod socket;
+mod state_acks;
 #[cfg(test)]
 mod tests;
 mod totals;
@@ -147,6 +148,8 @@ pub struct Outbox {
     subprotocol: Subprotocol,
     /// True if another gateway holds the session.
     is_remote: bool,
+    /// True once the session has ended.
+    has_ended: bool,
     /// True if the session is finishing its last requests, or ending.
     is_ending: bool,
     /// The fill level that `counters` has for this outbox, in thousandths.
@@ -184,6 +187,7 @@ impl Outbox {
             limits,
             counters: None,
             is_remote: false,
+            has_ended: false,
             is_ending: false,
             fill_level: 0,
             restored_below: None,
@@ -522,9 +526,15 @@ impl Outbox {
         self.update_charge();
     }
 
+    /// Returns true if no client can resume the session, because it has ended or ends with its socket.
+    pub fn is_final(&self) -> bool {
+        self.has_ended || !self.subprotocol.is_reliable()
+    }
+
     /// Handles the end of the session: drops the queued messages and disconnects the socket. Does neither if
     /// the socket is already flushing before a close. Returns the writer to wake, if any.
     pub fn end(&mut self) -> Option<Waker> {
+        self.has_ended = true;
         if self.socket.is_attached
             && matches!(self.socket.closing(), Some(CloseRequest::AfterFlush(_)))
         {

@@ -36,6 +36,8 @@ pub(super) enum ReplyContent {
     Message(Downstream),
     /// A WebSocket ping whose pong proves that the client has received the replies before it.
     Ping(Ping),
+    /// A WebSocket ping whose pong proves that the client has received the messages up to this one.
+    StatePing(crate::wire::SequenceId),
     /// A marker that the writer does not pass: nothing after it is sent until the marker is removed. See
     /// `Outbox::hold_messages`.
     Hold,
@@ -70,7 +72,7 @@ impl Replies {
     pub fn first_message_mut(&mut self) -> Option<&mut Downstream> {
         match &mut self.queue.front_mut()?.content {
             ReplyContent::Message(message) => Some(message),
-            ReplyContent::Ping(_) | ReplyContent::Hold => None,
+            ReplyContent::Ping(_) | ReplyContent::StatePing(_) | ReplyContent::Hold => None,
         }
     }
 
@@ -185,7 +187,7 @@ impl ReplyContent {
                 | Downstream::StreamClosed { error: None, .. },
             ) => true,
             Self::Message(message) => message.is_duplicate_ack(),
-            Self::Ping(_) | Self::Hold => false,
+            Self::Ping(_) | Self::StatePing(_) | Self::Hold => false,
         }
     }
 }

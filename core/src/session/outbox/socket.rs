@@ -111,7 +111,7 @@ pub(super) struct Socket {
 pub(super) struct PackedRequestLimits {
     requests_max: u32,
     request_bytes_max: u32,
-    reply_bytes_max: u32,
+    pub reply_bytes_max: u32,
 }
 
 impl From<RequestLimits> for PackedRequestLimits {
@@ -412,7 +412,11 @@ impl Outbox {
 
     /// Inserts a reply at `place`, and returns the writer to wake, if any. Drops the reply if no
     /// socket is attached, or if the socket is closing or belongs to a raw client.
-    fn insert_reply(&mut self, place: ReplyPlace, content: ReplyContent) -> Option<Waker> {
+    pub(super) fn insert_reply(
+        &mut self,
+        place: ReplyPlace,
+        content: ReplyContent,
+    ) -> Option<Waker> {
         if !self.socket.accepts_reply(&content) || self.subprotocol.encoding() == Encoding::Raw {
             return None;
         }

@@ -110,11 +110,8 @@ impl Outbox {
                     ReplyContent::Message(message) => {
                         encode_downstream(self.subprotocol.encoding(), message, out)
                     }
-                    ReplyContent::Ping(ping) => {
-                        let payload = ping.to_bytes();
-                        write_frame_header(Opcode::Ping, payload.len(), out);
-                        out.extend_from_slice(&payload);
-                    }
+                    ReplyContent::Ping(ping) => write_ping(&ping.to_bytes(), out),
+                    ReplyContent::StatePing(id) => write_ping(&id.to_be_bytes(), out),
                     ReplyContent::Hold => break,
                 }
                 self.socket.replies.mark_sent();
@@ -262,7 +259,7 @@ impl Outbox {
         while let Some(reply) = self.socket.replies.next_due(self.cursor_number()) {
             let groups = match reply {
                 ReplyContent::Message(Downstream::Removed { groups, .. }) => Some(groups.clone()),
-                ReplyContent::Message(_) | ReplyContent::Ping(_) | ReplyContent::Hold => None,
+                _ => None,
             };
             self.socket.replies.mark_sent();
             if groups.is_some() {
@@ -412,4 +409,9 @@ impl Outbox {
         }
         self.shrink_if_empty();
     }
+}
+
+fn write_ping(payload: &[u8], out: &mut BytesMut) {
+    write_frame_header(Opcode::Ping, payload.len(), out);
+    out.extend_from_slice(payload);
 }

@@ -264,6 +264,7 @@ fn publish(text: &str, ack_id: impl Into<Option<AckId>>) -> Upstream {
         ack_id: ack_id.into(),
         no_echo: false,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     }
 }

@@ -179,7 +179,9 @@ fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeE
     if let Some(stream) = object.object(Property::Stream)? {
         return stream_request(&stream, stream_start(object, &stream, group)?, ack_id);
     }
-    Ok(publish(frame, object, group)?.into_request(ack_id, is_latest(object)?))
+    let age_seconds = object.integer(Property::AgeSeconds)?.unwrap_or(0);
+    let age_seconds = age_seconds.try_into().unwrap_or(u16::MAX);
+    Ok(publish(frame, object, group)?.into_request(ack_id, is_latest(object)?, age_seconds))
 }
 
 fn is_latest(object: &Object<'_>) -> Result<bool, DecodeError> {

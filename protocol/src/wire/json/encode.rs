@@ -267,10 +267,16 @@ impl Properties for Upstream {
                 no_echo,
                 ttl_seconds,
                 is_latest,
+                age_seconds,
             } => {
                 group_request(object, "sendToGroup", group, *ack_id)?;
                 payload.write(object)?;
                 flag(object, "latest", *is_latest)?;
+                optional(
+                    object,
+                    "ageSeconds",
+                    (*age_seconds != 0).then_some(age_seconds),
+                )?;
                 publish_options(object, *no_echo, *ttl_seconds, metadata)
             }
             Self::Transaction {

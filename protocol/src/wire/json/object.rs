@@ -44,6 +44,7 @@ macro_rules! properties {
 
 properties! {
     AckId = "ackId",
+    AgeSeconds = "ageSeconds",
     Attempt = "attempt",
     Complete = "complete",
     ConnectionId = "connectionId",

@@ -47,6 +47,7 @@ fn send_to_group_decodes_all_its_fields() {
             ack_id: Some(3),
             no_echo: true,
             ttl_seconds: 60,
+            age_seconds: 0,
             is_latest: false
         })
     );

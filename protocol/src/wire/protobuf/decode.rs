@@ -486,6 +486,7 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
         no_echo: send.no_echo.unwrap_or(false),
         ttl_seconds: ttl_seconds(send.ttl_seconds)?,
         is_latest,
+        age_seconds: send.age_seconds.unwrap_or(0).try_into().unwrap_or(u16::MAX),
     })
 }
 

@@ -285,6 +285,7 @@ fn to_request(message: &Upstream) -> Request {
             no_echo,
             ttl_seconds,
             is_latest,
+            age_seconds,
         } => Request::SendToGroup(schema::SendToGroup {
             group: group.to_string(),
             ack_id: *ack_id,
@@ -294,6 +295,7 @@ fn to_request(message: &Upstream) -> Request {
             metadata: metadata(entries),
             stream: None,
             latest: is_latest.then_some(true),
+            age_seconds: (*age_seconds != 0).then_some(u32::from(*age_seconds)),
         }),
         Upstream::Transaction {
             messages,
@@ -428,6 +430,7 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
                 data: None,
                 no_echo: options.no_echo.then_some(true),
                 latest: None,
+                age_seconds: None,
                 ttl_seconds: (options.ttl_seconds != 0).then_some(options.ttl_seconds.into()),
                 metadata: metadata(&options.metadata),
                 stream: Some(schema::StreamStart {

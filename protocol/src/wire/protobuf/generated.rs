@@ -72,6 +72,9 @@ pub struct SendToGroup {
     /// Replaces this session's earlier such message to the group, where that still waits.
     #[prost(bool, optional, tag = "1001")]
     pub latest: ::core::option::Option<bool>,
+    /// How much of `ttl_seconds` has passed. It may differ between the attempts of a request.
+    #[prost(uint32, optional, tag = "1002")]
+    pub age_seconds: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Event {

@@ -20,6 +20,7 @@ fn send(kind: PayloadKind, bytes: impl Into<Bytes>) -> Upstream {
         ack_id: None,
         no_echo: false,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     }
 }

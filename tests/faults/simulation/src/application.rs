@@ -233,6 +233,7 @@ impl World {
                 ttl_seconds,
                 payload,
                 metadata: Metadata::default(),
+                is_job_despite_exclusions: false,
                 is_latest,
             },
             publish,

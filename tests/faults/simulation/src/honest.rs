@@ -270,6 +270,7 @@ impl HonestClient {
                 world.cover(match error.as_ref().map(|error| error.name) {
                     Some(
                         name @ (ErrorName::Stale
+                        | ErrorName::Expired
                         | ErrorName::NotFound
                         | ErrorName::NotKept
                         | ErrorName::Cancelled
@@ -457,6 +458,7 @@ impl HonestClient {
             ack_id,
             no_echo,
             ttl_seconds,
+            age_seconds: 0,
             is_latest: is_storm && world.random.permille(self.latest_permille),
         }
     }

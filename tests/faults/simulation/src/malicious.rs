@@ -348,6 +348,7 @@ impl MaliciousClient {
             ack_id,
             no_echo: world.random.permille(300),
             ttl_seconds: 0,
+            age_seconds: 0,
             is_latest: false,
         }
     }

@@ -633,6 +633,7 @@ fn request(random: &mut Random, validity: Validity, bytes: Bytes, ack_id: AckId)
             ack_id: Some(ack_id),
             no_echo: false,
             ttl_seconds,
+            age_seconds: 0,
             is_latest: false,
         };
     }

@@ -165,6 +165,7 @@ impl RawClient {
                     ack_id: None,
                     no_echo: *no_echo,
                     ttl_seconds: 0,
+                    age_seconds: 0,
                     is_latest: false,
                 };
                 (publish, Path::RawPublish)

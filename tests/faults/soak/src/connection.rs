@@ -463,6 +463,7 @@ impl Connection {
                 no_echo,
                 ttl_seconds: 0,
                 is_latest: false,
+                age_seconds: 0,
             })
         })
     }

@@ -131,7 +131,11 @@ impl GroupStates {
                     None,
                 );
             }
-            GroupStateChange::Unsubscribe => session.set_state_subscribed(group, false),
+            GroupStateChange::Unsubscribe => {
+                // After a resume, the SDK would take an old update for one of its next subscription.
+                skip_waiting(&session, |other| other == group);
+                session.set_state_subscribed(group, false);
+            }
         }
         let mut caused = Caused::default();
         caused.add_notification(group.as_str().len() + change.state_bytes());
@@ -238,6 +242,16 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32) -> bool {
             *next_part,
             &keys,
         );
+        for key in keys {
+            if let Some(session) = ctx.sessions.get(key)
+                && let Some(writer) = session
+                    .outbox
+                    .lock()
+                    .on_states_delivered(message.items.len())
+            {
+                writer.wake();
+            }
+        }
         *next_part += 1;
     }
     true
@@ -259,14 +273,19 @@ pub fn apply_renewal(ctx: &mut ApplyContext, key: SessionKey) {
         .filter(|group| is_lost(group))
         .cloned()
         .collect();
-    session.outbox.lock().skip(|waiting| {
-        let message = waiting.message();
-        message.is_group_states()
-            && matches!(&message.sender, Sender::Group { group, .. } if is_lost(group))
-    });
+    skip_waiting(&session, is_lost);
     for group in &lost {
         session.set_state_subscribed(group, false);
     }
+}
+
+/// Skips the unacknowledged snapshots and updates of some groups.
+fn skip_waiting(session: &Session, is_skipped: impl Fn(&GroupName) -> bool) {
+    session.outbox.lock().skip(|waiting| {
+        let message = waiting.message();
+        message.is_group_states()
+            && matches!(&message.sender, Sender::Group { group, .. } if is_skipped(group))
+    });
 }
 
 /// Returns true if `body` is a subscription that a renewal has overtaken, and that the new token does not allow.

@@ -368,8 +368,13 @@ fn bytes_per_offset(is_in_memory: bool) -> u64 {
 
 fn has_group_message(body: &Body) -> bool {
     matches!(body, Body::Subscription(SubscriptionRecord::Replayed(_)))
-        || MessageSource::published_by(body)
-            .is_some_and(|source| source.group_parts().next().is_some())
+        || MessageSource::published_by(body).is_some_and(|source| {
+            source
+                .group_parts()
+                .chain(source.queued_parts())
+                .next()
+                .is_some()
+        })
 }
 
 fn deletion_bytes<'a>(groups: impl Iterator<Item = &'a String>) -> usize {

@@ -25,7 +25,7 @@ use crate::hub::state::session::Session;
 use crate::log::{
     AckKey, AckRecord, Body, Confirmation, MessageRecord, Offset, Time, WebhookRecord,
 };
-use crate::session::{MemoryBudget, Ping, Slot};
+use crate::session::{MemoryBudget, Ping, Request, Slot};
 use crate::wire::Upstream;
 
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
@@ -55,6 +55,11 @@ impl Feature for GuardUpkeep {
         let (has_receipt, clears_suspects) = match &record.body {
             Body::Message(MessageRecord::Published(published)) => {
                 (published.has_receipt, published.clears_suspects)
+            }
+            Body::Message(MessageRecord::Transaction(_) | MessageRecord::Streamed(_)) => {
+                let session = ctx.session.and_then(|key| ctx.sessions.get(key));
+                let has_receipts = session.is_some_and(|it| it.features.retry_guard.has_receipts());
+                (false, has_receipts)
             }
             _ => (false, false),
         };
@@ -173,12 +178,21 @@ pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
 
 /// Tells the guard that requests have arrived, and whether they stop the gateway from reading the socket.
 #[inline]
-pub fn on_received(session: &mut Session, now: Time, rules: &HubRules) {
+pub fn on_received(session: &mut Session, requests: &[Request], now: Time, rules: &HubRules) {
     let guard = &mut session.features.retry_guard;
     if guard.is_empty() {
         return;
     }
-    if let Some(sdk) = guard.sdk_mut() {
+    // An application's typing indicator or stream goes on during the probe, and neither is a greeting.
+    let may_greet = |request: &Request| {
+        !matches!(
+            request.message,
+            Upstream::GroupState { .. } | Upstream::Stream { .. }
+        )
+    };
+    if let Some(sdk) = guard.sdk_mut()
+        && requests.iter().any(may_greet)
+    {
         sdk.on_request();
     }
     let is_stopped = !session.outbox.lock().is_within_request_limits();

@@ -547,6 +547,7 @@ fn a_kept_payload_does_not_share_a_larger_buffer() {
         ttl_seconds: 0,
         payload,
         metadata,
+        is_job_despite_exclusions: false,
         is_latest: false,
     };
     world.command(Action::send(sent));

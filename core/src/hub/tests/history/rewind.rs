@@ -493,6 +493,7 @@ fn expired_and_filtered_messages_are_not_rewound() {
             ttl_seconds,
             payload: text_payload("x"),
             metadata: Metadata::default(),
+            is_job_despite_exclusions: false,
             is_latest: false,
         })
     };
@@ -672,6 +673,7 @@ fn the_application_gets_positions_also_for_duplicates() {
         ttl_seconds: 0,
         payload,
         metadata,
+        is_job_despite_exclusions: false,
         is_latest: false,
     });
     let alice = world.open("alice");

@@ -666,6 +666,7 @@ fn a_subscription_takes_the_whole_group_messages_that_match_any_of_its_patterns(
         "jobs.a/1",
         "x.y.urgent/1",
         "éé/1",
+        "for some/1",
         "ttl/1",
         "no echo/1",
         "t1/1",
@@ -678,7 +679,7 @@ fn a_subscription_takes_the_whole_group_messages_that_match_any_of_its_patterns(
     world.publish_to("jobs.a", "later");
     assert_eq!(
         summaries(&world.pull("other", 100)),
-        ["jobs.a/1", "later/1"]
+        ["jobs.a/1", "for some/1", "later/1"]
     );
 }
 

@@ -159,6 +159,7 @@ pub(super) fn send_with_id(id: usize, text: &str) -> Action {
         ttl_seconds: 0,
         payload: text_payload(text),
         metadata: Metadata::new([(MESSAGE_ID_KEY, id.to_string().as_str())]).unwrap(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }

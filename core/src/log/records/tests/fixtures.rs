@@ -361,6 +361,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::from_static(b"{\"n\": 1.0}"),
         },
         metadata,
+        is_job_despite_exclusions: false,
         is_latest: false,
     };
     let mut sent = plain_record(Body::Message(MessageRecord::Sent(sent)));
@@ -381,6 +382,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::new(),
         },
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     };
     let user = || Selection::unfiltered(Audience::User(UserId::new("ada")));
@@ -718,6 +720,7 @@ fn latest_records() -> Vec<(&'static str, Record)> {
         ttl_seconds: 0,
         payload: Payload::empty_text(),
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: true,
     };
     let record = |message| fixture_record(2, 1, None, None, Body::Message(message));
@@ -768,7 +771,22 @@ fn third_version_records() -> Vec<(&'static str, Record)> {
             index: 1,
         }],
     };
+    let excluding = Sent {
+        selection: Selection {
+            excluded: vec![connection_id.clone()],
+            ..Selection::unfiltered(Audience::Group(group.clone()))
+        },
+        ttl_seconds: 0,
+        payload: Payload::empty_text(),
+        metadata: Metadata::default(),
+        is_latest: false,
+        is_job_despite_exclusions: true,
+    };
     vec![
+        (
+            "sent-as-job-despite-exclusions",
+            record(Body::Message(MessageRecord::Sent(excluding))),
+        ),
         (
             "published-with-receipt",
             record(Body::Message(MessageRecord::Published(published))),

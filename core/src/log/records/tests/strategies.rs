@@ -66,6 +66,7 @@ fn extension_body() -> impl Strategy<Value = Body> {
                     ttl_seconds,
                     payload,
                     metadata,
+                    is_job_despite_exclusions: false,
                     is_latest: false,
                 },
                 no_echo,
@@ -338,6 +339,7 @@ fn body() -> impl Strategy<Value = Body> {
                 ttl_seconds,
                 payload,
                 metadata,
+                is_job_despite_exclusions: false,
                 is_latest: false,
             }))
         }),

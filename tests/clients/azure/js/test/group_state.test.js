@@ -13,6 +13,7 @@ import { until } from "../../../../tools/js/waiting.js";
 
 const roles = [
   "webpubsub.joinLeaveGroup",
+  "webpubsub.sendToGroup",
   "webpubsub.setGroupState",
   "webpubsub.getGroupState",
 ];
@@ -81,6 +82,46 @@ test("a subscriber gets a snapshot, and then each change", async (t) => {
       await metrics.text(),
     );
   });
+});
+
+test("a subscriber that never acknowledges, like the SDK, keeps its session", async (t) => {
+  const toml = "outbox_messages_max = 100";
+  const [gateway] = (await Deployment.start(t, 1, { toml })).gateways;
+  const ada = await Member.open(t, gateway, "ada");
+  await ada.ask("joinGroup");
+  await ada.ask("subscribeGroupState");
+  for (let number = 1; number <= 300; number++) {
+    await ada.ask("setGroupState", { state: { number: `${number}` } });
+  }
+  await until("the last state", () => ada.list.get(ada.id).number === "300");
+
+  // No pong stands for an ordinary message.
+  ada.send({ type: "sendToGroup", group, data: "unprocessed" });
+  for (let count = 0; count < 40; count++) {
+    await ada.ask("setGroupState", { state: {} });
+  }
+  await ada.lose();
+  await ada.recover();
+  await ada.received("message", 2);
+});
+
+test("a resume brings no update of an earlier subscription", async (t) => {
+  const [gateway] = (await Deployment.start(t, 1)).gateways;
+  const ada = await Member.open(t, gateway, "ada");
+  await ada.ask("joinGroup");
+  await ada.ask("subscribeGroupState");
+  await ada.ask("setGroupState", { state: { status: "typing" } });
+  await ada.received("groupStateUpdate", 1);
+  await ada.ask("unsubscribeGroupState");
+  await ada.ask("setGroupState");
+  await ada.ask("subscribeGroupState");
+  await ada.received("groupStateSnapshot", 2);
+  await ada.lose();
+  ada.frames.length = 1;
+  await ada.recover();
+  await ada.received("groupStateSnapshot", 1);
+  await ada.ping();
+  assert.deepEqual(ada.list, new Map());
 });
 
 test("protobuf has the same frames, with their sequence ids", async (t) => {

@@ -206,6 +206,20 @@ describe("receipts", { concurrency: 4 }, () => {
     assert.equal(ackId, 3);
   });
 
+  test("a typing indicator during the probe does not end the receipts", async (t) => {
+    const { gateways } = await Deployment.start(t, 1);
+    const url = await clientUrl(gateways[0].endpoint);
+    const client = await JsonClient.connect(t, url);
+    const typing = { type: "setGroupState", group: "g", state: {} };
+    client.socket.on("message", () => client.send(typing));
+    for (const ackId of [1, 2]) {
+      const head = { type: "sendToGroup", group: "g", ackId };
+      client.send({ ...head, noEcho: false, dataType: "text", data: "hi" });
+      await client.ack(ackId);
+    }
+    assert.equal(client.frames.at(-2).event, "connected");
+  });
+
   test("another client gets no further frame", async (t) => {
     const { gateways } = await Deployment.start(t, 1);
     const url = await clientUrl(gateways[0].endpoint);

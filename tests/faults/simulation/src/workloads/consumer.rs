@@ -362,6 +362,7 @@ impl Consumer {
                     ttl_seconds: 0,
                     payload,
                     metadata: Metadata::default(),
+                    is_job_despite_exclusions: false,
                     is_latest: false,
                 };
                 TransactionItem {

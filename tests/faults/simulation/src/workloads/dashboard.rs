@@ -69,6 +69,7 @@ fn publish(link: &mut Link, world: &mut World) {
         ack_id: Some(link.next_ack_id()),
         no_echo: world.random.permille(200),
         ttl_seconds: world.random.pick(&[0, 0, 0, 1]),
+        age_seconds: 0,
         is_latest: world.random.permille(850),
     };
     link.submit(world, request);
@@ -87,6 +88,7 @@ fn send_as_application(link: &Link, world: &mut World) {
         ttl_seconds: world.random.pick(&[0, 0, 0, 1]),
         payload: text(world.fresh_marker()),
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: true,
     };
     link.send_command(world, Action::send(sent));

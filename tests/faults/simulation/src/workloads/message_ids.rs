@@ -59,6 +59,7 @@ pub fn as_sent(message: TransactionMessage) -> Sent {
         ttl_seconds: message.ttl_seconds,
         payload: message.payload,
         metadata: message.metadata,
+        is_job_despite_exclusions: false,
         is_latest: false,
     }
 }
@@ -94,6 +95,7 @@ impl RestartingPublisher {
                 ack_id,
                 no_echo: false,
                 ttl_seconds: 0,
+                age_seconds: 0,
                 is_latest: false,
             }
         } else {

@@ -472,6 +472,7 @@ fn job(payload: Payload, metadata: Metadata, ack_id: AckId) -> Upstream {
         ack_id,
         no_echo: false,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     }
 }

@@ -93,6 +93,7 @@ impl Workload for ProducerInstance {
                         ttl_seconds: 0,
                         payload,
                         metadata: Metadata::default(),
+                        is_job_despite_exclusions: false,
                         is_latest: false,
                     };
                     TransactionItem {

@@ -77,6 +77,7 @@ impl Message {
                 ack_id,
                 no_echo,
                 ttl_seconds,
+                age_seconds: 0,
                 is_latest: false,
             },
         }

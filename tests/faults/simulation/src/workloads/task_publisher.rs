@@ -59,6 +59,7 @@ impl TaskPublisher {
             ttl_seconds: 0,
             payload,
             metadata: Metadata::default(),
+            is_job_despite_exclusions: false,
             is_latest: false,
         };
         self.commands.extend(
@@ -104,6 +105,7 @@ impl Workload for TaskPublisher {
                         ttl_seconds,
                         payload: payload.clone(),
                         metadata: metadata.clone(),
+                        is_job_despite_exclusions: false,
                         is_latest: false,
                     };
                     link.send_command(world, Action::send(sent.clone()));
@@ -116,6 +118,7 @@ impl Workload for TaskPublisher {
                     ack_id,
                     no_echo,
                     ttl_seconds,
+                    age_seconds: 0,
                     is_latest: false,
                 };
                 link.submit(world, publish);
@@ -161,6 +164,7 @@ impl Workload for TaskPublisher {
                             ttl_seconds: 0,
                             payload,
                             metadata,
+                            is_job_despite_exclusions: false,
                             is_latest: false,
                         },
                         no_echo: false,

@@ -150,6 +150,7 @@ fn publish(link: &mut Link, world: &mut World, group: GroupName) {
         ack_id: Some(link.next_ack_id()),
         no_echo: false,
         ttl_seconds: 0,
+        age_seconds: 0,
         is_latest: false,
     };
     link.submit(world, request);
@@ -195,6 +196,7 @@ fn message_to(selection: Selection, world: &mut World) -> Action {
         ttl_seconds: 0,
         payload: text(world.fresh_marker()),
         metadata: Metadata::default(),
+        is_job_despite_exclusions: false,
         is_latest: false,
     })
 }

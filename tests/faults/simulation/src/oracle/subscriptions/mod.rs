@@ -118,7 +118,7 @@ fn group_messages(applied: Applied) -> Vec<QueuedMessage> {
             filter: None,
             excluded,
             ..
-        } if excluded.is_empty() => {
+        } if excluded.is_empty() || sent.is_job_despite_exclusions => {
             Some(message(part, group, user_id, &sent.payload, &sent.metadata))
         }
         _ => None,
