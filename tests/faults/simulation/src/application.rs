@@ -226,6 +226,7 @@ impl World {
             no_echo: false,
             ttl_seconds,
             is_latest,
+            age_seconds: 0,
         };
         (
             Sent {

@@ -367,7 +367,7 @@ impl Tally {
 fn part_of(content: &Content) -> Option<&StreamPart> {
     match content.detail.as_deref()? {
         MessageDetail::Stream(part) => Some(part),
-        MessageDetail::Delivery(_) => None,
+        MessageDetail::Delivery(_) | MessageDetail::GroupStates { .. } => None,
     }
 }
 
