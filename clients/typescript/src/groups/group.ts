@@ -99,6 +99,53 @@ const GAP = "gap";
 /** What a handle's queue holds. A function is called when the loop gets there. */
 type Item = GroupMessage | typeof GAP | (() => void);
 
+/** What a handle has yet to give to its one iteration. */
+class HandleQueue {
+  readonly feed = new Feed<Item>();
+  /** The messages that are in the queue, or in the application's hands. */
+  unfinished = 0;
+  #isIterated = false;
+
+  /** Gives out the queue, converted, and calls `close` at the end. */
+  iterate<T>(
+    close: () => void,
+    convert: (message: GroupMessage) => T | undefined,
+    convertGap: () => T[] = () => [],
+  ): AsyncGenerator<T, void> {
+    if (this.#isIterated) {
+      throw new TypeError(
+        "a handle has one iteration; call group() again for another",
+      );
+    }
+    this.#isIterated = true;
+    return cancellable(() => this.#drain(close, convert, convertGap), close);
+  }
+
+  async *#drain<T>(
+    close: () => void,
+    convert: (message: GroupMessage) => T | undefined,
+    convertGap: () => T[],
+  ): AsyncGenerator<T, void> {
+    try {
+      for (;;) {
+        const item = await this.feed.take();
+        if (!item) return;
+        if (typeof item === "function") {
+          item();
+        } else if (item === GAP) {
+          for (const converted of convertGap()) yield converted;
+        } else {
+          const converted = convert(item);
+          if (converted) yield converted;
+          this.unfinished--;
+        }
+      }
+    } finally {
+      close();
+    }
+  }
+}
+
 /** Joins a group, and returns a new handle for it. */
 export function openGroup(
   groups: Groups,
@@ -107,12 +154,10 @@ export function openGroup(
   toMessage: (frame: MessageFrame, gapsBefore?: number) => GroupMessage,
 ): Group {
   const ready = deferred<JoinResult>();
-  const feed = new Feed<Item>();
+  const queue = new HandleQueue();
+  const { feed } = queue;
   let gaps = 0;
-  /** The messages that are in the queue, or in the application's hands. */
-  let unfinished = 0;
   let hasOverflowed = false;
-  let isIterated = false;
   const end = (error?: Error) => {
     ready.reject(error ?? new ClosedError("the handle is closed"));
     feed.end(error);
@@ -126,7 +171,7 @@ export function openGroup(
     },
     onMessage(frame, bytes, gapsBefore) {
       if (hasOverflowed) return;
-      unfinished++;
+      queue.unfinished++;
       hasOverflowed = !feed.push(toMessage(frame, gapsBefore), bytes);
       if (hasOverflowed) handle.onDropped();
     },
@@ -136,7 +181,7 @@ export function openGroup(
       tellHook?.();
     },
     afterUnfinished(action) {
-      if (unfinished > 0) feed.push(action, 0);
+      if (queue.unfinished > 0) feed.push(action, 0);
     },
     onEnd: end,
   });
@@ -145,51 +190,17 @@ export function openGroup(
     end();
   };
 
-  /** Gives out the queue, converted, and closes the handle at the end. */
-  async function* drain<T>(
-    convert: (message: GroupMessage) => T | undefined,
-    convertGap: () => T[],
-  ): AsyncGenerator<T, void> {
-    try {
-      for (let item; (item = await feed.take());) {
-        if (typeof item === "function") {
-          item();
-        } else if (item === GAP) {
-          for (const converted of convertGap()) yield converted;
-        } else {
-          const converted = convert(item);
-          if (converted) yield converted;
-          unfinished--;
-        }
-      }
-    } finally {
-      close();
-    }
-  }
-
-  function iterate<T>(
-    convert: (message: GroupMessage) => T | undefined,
-    convertGap: () => T[] = () => [],
-  ): AsyncGenerator<T, void> {
-    if (isIterated) {
-      throw new TypeError(
-        "a handle has one iteration; call group() again for another",
-      );
-    }
-    isIterated = true;
-    return cancellable(() => drain(convert, convertGap), close);
-  }
-
   return {
     name,
     ready: ready.promise,
     get gaps() {
       return gaps;
     },
-    [ASYNC_ITERATOR]: () => iterate((message) => message),
+    [ASYNC_ITERATOR]: () => queue.iterate(close, (message) => message),
     streams() {
       const reader = new StreamReader();
-      return iterate(
+      return queue.iterate(
+        close,
         (message) => reader.read(message),
         () => reader.truncateOpen(),
       );

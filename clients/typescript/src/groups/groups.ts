@@ -326,8 +326,9 @@ export class Groups {
    * before a close for a refused token (R16), and under `Backpressure`.
    */
   onMessagesOvertaken(): void {
-    for (const name of this.#justLeft)
+    for (const name of this.#justLeft) {
       this.#membership(name).onLeaveOvertaken();
+    }
     this.#justLeft.clear();
   }
 

@@ -810,7 +810,8 @@ export class Membership {
     const isAsked = this.#isForHandles || this.#joins.size > 0 || this.#rejoin;
     const isOwed =
       gap || record.handlesGap || this.#cursor.mattersAfter(inbox.storedId);
-    const use = isRead || isAsked ? "used" : isOwed ? "owed" : "unused";
+    const idleUse = isOwed ? "owed" : "unused";
+    const use = isRead || isAsked ? "used" : idleUse;
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
     journal.set(key, use === "unused" ? undefined : record);
     this.#storePlace();
