@@ -15,7 +15,7 @@ export const INTERNAL_NAMES = `
   forgetPredecessors give giveAllBack giveBack giveUp hangUp hasHandles hasLeft
   hasListener hasLoop hasTimeToBegin holdUntil intercept interruptRewinds
   isAttached isAttempting isContinued isForeign isFull isGivenBack isHeld
-  isInDoubt isJoinCalled isLoggedOut isNeeded isNew isOverdue isPaused isReady
+  isInDoubt isJoinCalled isNeeded isNew isOverdue isPaused isReady
   isRedelivery isRefusalFinal isRenewalLate isRenewing isRepeating isSpent
   isStaying isStored isSwapping isWorking joinHandle joinMessages jsonBytes
   keepIfOwn largestBytes leaseOf leaveIfUnread leaveReason letRunOut lose

@@ -22,8 +22,8 @@ export class Reporter {
   /** Why the last socket or attempt ended, if any has. */
   #lastReason: string | undefined;
   #hasConnected = false;
-  /** Above 0 while listeners of any `connected` but the first run or await. */
-  #runningListeners = 0;
+  /** Counts each `connected` but the first, while its listeners run or await. */
+  #runningReconnects = 0;
   #hasWarnedOfReopening = false;
 
   constructor(events: Events) {
@@ -46,13 +46,19 @@ export class Reporter {
     const isSwap = this.#swapTimer !== undefined && event.resumed;
     this.setStatus("connected");
     if (isSwap) return;
-    const weight = this.#hasConnected ? 1 : 0;
+    if (this.#hasConnected) return void this.#emitReconnect(event);
     this.#hasConnected = true;
-    this.#runningListeners += weight;
-    const pending = this.#events.emit("connected", event).filter(isThenable);
-    const onDone = () => (this.#runningListeners -= weight);
-    if (pending.length === 0) onDone();
-    else void Promise.all(pending).finally(onDone);
+    this.#events.emit("connected", event);
+  }
+
+  async #emitReconnect(event: ClientEvents["connected"]): Promise<void> {
+    this.#runningReconnects++;
+    try {
+      const pending = this.#events.emit("connected", event).filter(isThenable);
+      if (pending.length > 0) await Promise.all(pending);
+    } finally {
+      this.#runningReconnects--;
+    }
   }
 
   onEnd(end: SocketEnd): void {
@@ -78,7 +84,7 @@ export class Reporter {
 
   /** Warns if a listener of `connected` makes a `call` whose loop runs already. */
   onReadAgain(call: string): void {
-    if (this.#runningListeners === 0 || this.#hasWarnedOfReopening) return;
+    if (this.#runningReconnects === 0 || this.#hasWarnedOfReopening) return;
     this.#hasWarnedOfReopening = true;
     console.warn(
       `oncewire-client: a listener of "connected" has called client.${call} again, so you get its messages twice. Loops survive reconnects: make that call once, outside the listener`,

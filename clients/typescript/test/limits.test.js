@@ -203,13 +203,15 @@ test("a refused value keeps its time to live, and holds up only publishes", asyn
   t.mock.method(Date, "now", () => later);
   peer.ack(1, "TooManyRequests");
   await until("the retry", () => peer.frames.length === 3);
-  assert.deepEqual(peer.frames[2], peer.frames[0]);
+  const { ageSeconds } = peer.frames[2];
+  assert.ok(ageSeconds >= 100);
+  assert.deepEqual(peer.frames[2], { ...peer.frames[0], ageSeconds });
   peer.ack(1);
   await until("the second", () => peer.frames.length === 4);
   peer.ack(2);
   await until("the plain one", () => peer.frames.length === 5);
   assert.deepEqual(peer.ackIds(), [1, 4, 1, 2, 3]);
-  assert.ok(peer.frames[3].ttlSeconds <= 200);
+  assert.ok(peer.frames[3].ageSeconds >= 100);
 });
 
 test("a value that replaces another takes its turn in a full queue", async (t) => {

@@ -23,10 +23,10 @@ import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 
-test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 47.8 KB", async () => {
+test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 48 KB", async () => {
   const builds = [
     { name: "browser.js", bytesMax: 49_000 },
-    { name: "node.js", bytesMax: 47_800 },
+    { name: "node.js", bytesMax: 48_000 },
   ];
   for (const { name, bytesMax } of builds) {
     const { length } = gzipSync(await readFile(path.join(root, "dist", name)));

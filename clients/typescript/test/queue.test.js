@@ -32,8 +32,11 @@ function shift(t, clock, seconds) {
   return t.mock.method(clock, "now", () => now() + seconds * 1_000).mock;
 }
 
+/** The seconds that each sent message has left. */
 const ttlsOf = (client) =>
-  client.frames("sendToGroup").map(({ ttlSeconds }) => ttlSeconds);
+  client
+    .frames("sendToGroup")
+    .map(({ ttlSeconds, ageSeconds = 0 }) => ttlSeconds - ageSeconds);
 
 const outcomes = (calls) =>
   within(
@@ -195,6 +198,27 @@ test("the client's queue", async (t) => {
     },
   );
 
+  await t.test(
+    "after a lost session, only a publish is advised to rely on its id",
+    async (t) => {
+      const { route, client } = await setUp(t);
+      await route.proxy.stall(UP);
+      const call = client.invoke("pay", { text: "" }, { id: "a" });
+      const rejected = assert.rejects(call, ({ name, message }) => {
+        assert.equal(name, "SessionLostError");
+        assert.match(message, /may run again, even with the same id/);
+        assert.doesNotMatch(message, /5 minutes/);
+        return true;
+      });
+      await until("the send", () => client.frames("invoke").length === 1);
+      const plug = await unplug(route, client);
+      await serviceOf(gateway).closeConnection(client.connectionId);
+      await route.proxy.resume(UP);
+      await plug();
+      await within("the rejection", rejected);
+    },
+  );
+
   await t.test("latest goes with no id, state or transaction", async (t) => {
     const { group, client, publish } = await setUp(t);
     const calls = [
@@ -277,7 +301,7 @@ test("the client's queue", async (t) => {
 
   for (const protocol of PROTOCOLS) {
     await t.test(
-      `a resend has the time to live of the first send, also after a restart, in ${protocol}`,
+      `a late resend of a stored publish is a duplicate, also after a restart, in ${protocol}`,
       async (t) => {
         const options = { protocol, store: memoryStore() };
         const { route, received, client, publish } = await setUp(t, options);
@@ -293,8 +317,33 @@ test("the client's queue", async (t) => {
         const next = await connect(t, route, options);
         assert.equal((await next.started.pending[0].result).duplicate, true);
         assert.ok(ttlsOf(client)[0] <= 200);
-        assert.deepEqual(ttlsOf(next), ttlsOf(client));
+        assert.deepEqual(ttlsOf(next), [0]);
         assert.deepEqual(await received(), [1]);
+      },
+    );
+
+    await t.test(
+      `a publish that was sent into a tunnel is not delivered after its time, in ${protocol}`,
+      async (t) => {
+        const { group, route, received, client, publish } = await setUp(t, {
+          protocol,
+        });
+        await route.proxy.stall(UP);
+        const brief = { ttlSeconds: 90 };
+        const results = outcomes([
+          publish(1, brief),
+          publish(2, { ttlSeconds: 300 }),
+          publish(3, { ...brief, state: 3 }),
+          client.transaction((one) => one.publish(group, { json: 4 }, brief)),
+          publish(5, { ...brief, ...LATEST }),
+        ]);
+        await until("the sends", () => ttlsOf(client).length === 4);
+        const plug = await unplug(route, client);
+        await route.proxy.resume(UP);
+        shift(t, Date, 95);
+        await plug();
+        assert.deepEqual(await results, ["Expired", SENT, SENT, SENT, DROPPED]);
+        assert.deepEqual(await received(), [2, 3, 4]);
       },
     );
   }
@@ -328,7 +377,7 @@ test("the client's queue", async (t) => {
         results.map((result) => result.dropped ?? result.duplicate ?? result),
         ["Expired", true, false],
       );
-      assert.ok(ttlsOf(next)[0] <= 200);
+      assert.ok(ttlsOf(next).at(-1) <= 200);
       assert.deepEqual(await received(), [4]);
     },
   );

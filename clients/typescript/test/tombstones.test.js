@@ -612,7 +612,7 @@ test("the time to live of a publish that was not executed counts as in the queue
   t.mock.method(Date, "now", () => now() + 150_000);
   scene.relay.mend();
   assert.deepEqual(await scene.outcomes(), ["duplicate", "Expired", "new"]);
-  assert.ok(scene.client.frames("sendToGroup").at(-1).ttlSeconds <= 150);
+  assert.ok(scene.client.frames("sendToGroup").at(-1).ageSeconds >= 150);
   assert.deepEqual(await scene.received(), [1, 3]);
 });
 

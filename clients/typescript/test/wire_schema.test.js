@@ -48,6 +48,7 @@ const RENAMED = {
 
 /** The fields whose values the client makes or has got from the gateway. */
 const NOT_FROM_THE_APPLICATION = [
+  "SendToGroup.ageSeconds",
   "SequenceAck.sequenceId",
   "Transaction.sequenceId",
   "CancelInvocation.invocationId",

@@ -1,9 +1,10 @@
 /**
- * The time to live of a publish that is still in the client's queue.
+ * The time to live of a publish, which begins at the call.
  *
- * A publish is first sent with the time that is left, such as 6 of 10 seconds.
- * After a resume, it is sent again unchanged, with those 6 seconds. Only a
- * resend in a new session subtracts all the time since the call.
+ * Until the publish is sent, the client ends it when that time has run out. From
+ * then on, only the gateway knows whether it has the message. So each copy
+ * carries its age, and the gateway answers a late one with `Duplicate` or
+ * `Expired`.
  */
 import { msSince, now } from "../base/clock.js";
 
@@ -13,7 +14,7 @@ export class Expiry {
   readonly #lengthMs: number;
   #timer: ReturnType<typeof setTimeout> | undefined;
 
-  /** `endsAt` is that of an earlier client's countdown. */
+  /** `endsAt` is that of an earlier client. */
   constructor(ttlSeconds: number, endsAt = Infinity) {
     this.#ttlSeconds = ttlSeconds;
     this.#lengthMs = Math.min(ttlSeconds * 1_000, endsAt - this.#start.wall);
@@ -24,13 +25,14 @@ export class Expiry {
     return Date.now() + this.#leftMs;
   }
 
-  /**
-   * It is 0 only once the time has run out. It is rounded up, because on the
-   * wire 0 means no limit.
-   */
-  get secondsLeft(): number {
-    const seconds = Math.ceil(this.#leftMs / 1_000);
-    return Math.max(0, Math.min(seconds, this.#ttlSeconds));
+  /** The whole seconds that have passed, up to the time to live. */
+  get ageSeconds(): number {
+    return this.#ttlSeconds - Math.max(0, Math.ceil(this.#leftMs / 1_000));
+  }
+
+  /** True if the time has run out, and `watch` has yet to say so. */
+  get isOverdue(): boolean {
+    return this.#timer !== undefined && this.#leftMs <= 0;
   }
 
   get #leftMs(): number {
@@ -47,5 +49,6 @@ export class Expiry {
 
   unwatch(): void {
     clearTimeout(this.#timer);
+    this.#timer = undefined;
   }
 }

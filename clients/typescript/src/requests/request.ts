@@ -65,12 +65,6 @@ type Phase = "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
 export interface Request extends SubmitOptions {
   frame: Upstream;
   expiry?: Expiry;
-  /**
-   * Set until a request with an expiry is sent in this session. The gateway
-   * takes a resend with another time to live for another request. So the time
-   * that is left is `fixed` in the stored frame, before that is sent.
-   */
-  countdown?: "running" | "fixed";
   id: number;
   /** An ack id from the counter, until the request is first sent. */
   unsentAckId?: number;
@@ -131,10 +125,6 @@ export function isPlainPublish(request: Request): boolean {
     request.latestOf === undefined &&
     startedStreamOf(request.frame) === undefined
   );
-}
-
-export function isExpired({ countdown, expiry }: Request): boolean {
-  return countdown !== undefined && expiry?.secondsLeft === 0;
 }
 
 /** Returns the id of the stream that a frame starts, continues or ends. */

@@ -23,9 +23,9 @@ export interface MessageOptions {
    * The message's time to live (TTL): how many seconds it may wait for a member
    * of the group, up to 300. By default, there is no limit.
    *
-   * For a `publish` without the option `state`, this includes the time in the
-   * client's queue. If the time runs out there, the call rejects with the code
-   * `Expired`.
+   * For a `publish` without the option `state`, the time begins at your call.
+   * If it runs out before the gateway has the message, the call rejects with the
+   * code `Expired`.
    */
   ttlSeconds?: number;
 }

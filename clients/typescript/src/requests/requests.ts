@@ -13,7 +13,7 @@ import {
 } from "../base/errors.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import { keepData, normalizeJson } from "../wire/data.js";
-import type { Response, Upstream } from "../wire/frames.js";
+import type { Publish, Response, Upstream } from "../wire/frames.js";
 import { frameToJson, stringifyWith } from "../wire/json.js";
 import { copyJson } from "../wire/payload.js";
 import { validate } from "../wire/validation.js";
@@ -22,7 +22,6 @@ import { SendingOrder } from "./order.js";
 import {
   areOpposite,
   groupOf,
-  isExpired,
   isInFlight,
   isJoinOrLeave,
   isPlainPublish,
@@ -75,8 +74,6 @@ interface StoredRequest extends Pick<
   frame: Upstream;
   /** See `Expiry.endsAt`. */
   endsAt?: number;
-  /** True if the frame's time to live may still change: it was not sent. */
-  isCounting?: boolean;
   hasState?: boolean;
   isOvertaken?: boolean;
   isInterrupted?: boolean;
@@ -173,14 +170,16 @@ export class Requests {
   restore(stored: Stored, hasSession: boolean): Request[] {
     const restored = stored
       .list<StoredRequest>(KEY_PREFIX)
-      .map(([id, { endsAt, isCounting, ...record }]): Request => {
-        const { frame, ttlSeconds } = record;
+      .map(([id, { endsAt, ...record }]): Request => {
+        const { frame } = record;
+        // Earlier versions have shortened the frame's time to live, and the
+        // gateway subtracts the age from that.
+        const ttlSeconds = record.ttlSeconds && (frame as Publish).ttlSeconds;
         keepData(frame);
         const bytes = this.#owner.measure(frame);
         return {
           ...record,
           expiry: ttlSeconds ? new Expiry(ttlSeconds, endsAt) : undefined,
-          countdown: isCounting ? "running" : undefined,
           id: Number(id),
           bytes,
           result: deferred(),
@@ -191,9 +190,7 @@ export class Requests {
       });
     for (const request of restored.sort((one, other) => one.id - other.id)) {
       this.#place(request);
-      if (request.copies === 0 || request.countdown) {
-        this.#startCountdown(request);
-      }
+      if (request.copies === 0) this.#startCountdown(request);
     }
     // The application may have published while the store was being read.
     for (const values of this.#latest()) {
@@ -253,6 +250,7 @@ export class Requests {
     const bytes = this.#owner.measure({
       ...frame,
       ackId: Number.MAX_SAFE_INTEGER,
+      ...(frame.type === "sendToGroup" && { ageSeconds: frame.ttlSeconds }),
     });
     const max = this.#owner.messageBytesMax();
     if (bytes > max) throw new RefusedError("BadRequest", tooLarge(bytes, max));
@@ -323,6 +321,9 @@ export class Requests {
     if (isTemporary && startedStreamOf(request.frame) === undefined) {
       if (name === "TooManyRequests") request.copies--;
       return this.retry(request);
+    }
+    if (name === "Expired" && request.latestOf !== undefined) {
+      return this.finish(request, { dropped: true });
     }
     // An earlier attempt at the same input has succeeded, whatever its outputs.
     const isUsed = name === "PayloadMismatch" || name === "AlreadyUsed";
@@ -511,7 +512,6 @@ export class Requests {
     }
     if (keep) {
       for (const request of this.#outstanding.splice(0)) {
-        this.#resumeCountdown(request);
         request.expiry?.unwatch();
       }
     }
@@ -521,11 +521,7 @@ export class Requests {
   /** Makes a request of the lost session ready for the next. */
   #carryOver(request: Request): void {
     request.copies = 0;
-    // The next session has seen no frame that this one would have to match.
-    if (request.expiry && !request.countdown) {
-      this.#startCountdown(request);
-      this.#store(request);
-    }
+    this.#startCountdown(request);
     const { frame } = request;
     if (frame.type !== "transaction" || frame.sequenceId === undefined) return;
     // The next session numbers its messages anew.
@@ -609,33 +605,16 @@ export class Requests {
   }
 
   #startCountdown(request: Request): void {
-    if (!request.expiry) return;
-    request.countdown = "running";
-    request.expiry.watch(() => {
+    request.expiry?.watch(() => {
       this.#expire(request);
       if (request.latestOf !== undefined) this.#sendReady();
     });
   }
 
-  /** Takes back a fixed time to live, because the frame can't be sent now. */
-  #resumeCountdown(request: Request): void {
-    if (request.countdown !== "fixed") return;
-    request.countdown = "running";
-    this.#store(request);
-  }
-
-  #fixCountdown(request: Request, ttlSeconds: number): void {
-    Object.assign(request.frame, { ttlSeconds });
-    request.countdown = "fixed";
-    this.#store(request);
-    this.#sendWhenStored(request);
-  }
-
   /** After a sleep, the timers are late. */
   #expireOverdue(): void {
-    for (const request of this.#outstanding.filter(isExpired)) {
-      this.#expire(request);
-    }
+    const overdue = this.#outstanding.filter(({ expiry }) => expiry?.isOverdue);
+    for (const request of overdue) this.#expire(request);
   }
 
   /** A request that was made without a session has not met the limit yet. */
@@ -741,7 +720,6 @@ export class Requests {
       latestOf,
       ttlSeconds,
       endsAt: request.expiry?.endsAt,
-      isCounting: request.countdown === "running" || undefined,
       hasState: request.hasState,
       isOvertaken: request.isOvertaken,
       isInterrupted: request.isInterrupted,
@@ -785,34 +763,29 @@ export class Requests {
 
   #sendReady(): void {
     this.#expireOverdue();
-    if (this.#isAttached) this.#refuseOversized();
+    if (!this.#isAttached) return;
+    this.#refuseOversized();
     const order = new SendingOrder(this.#rejoinsMax);
-    // Fixing a time to live takes a write, which later requests must not pass.
-    let isBehindWrite = false;
     for (const request of [...this.#outstanding]) {
-      const isHeld = this.#isAttached && order.holds(request);
-      if (!this.#isAttached || isHeld) {
-        this.#resumeCountdown(request);
-        continue;
-      }
-      if (request.phase === "ready" && request.countdown === "running") {
-        this.#fixCountdown(request, request.expiry!.secondsLeft || 1);
-      }
-      isBehindWrite ||= request.phase === "storing" && !!request.countdown;
-      if (request.phase === "ready" && !isBehindWrite) this.#send(request);
+      // A listener of `frame` may have stopped the client.
+      if (!this.#isAttached) return;
+      if (order.holds(request)) continue;
+      if (request.phase === "ready") this.#send(request);
     }
   }
 
   #send(request: Request): void {
-    request.expiry?.unwatch();
-    request.countdown = undefined;
+    const { frame, expiry } = request;
+    expiry?.unwatch();
     request.unsentAckId = undefined;
     request.phase = "sent";
     request.age = 0;
     const isRepeat = request.copies > 0;
     if (!isRepeat) request.sentAt = now();
     request.copies++;
-    this.#owner.send(request.frame, isRepeat);
+    const ageSeconds = expiry?.ageSeconds;
+    const aged = ageSeconds ? { ...frame, ageSeconds } : frame;
+    this.#owner.send(aged, isRepeat);
   }
 }
 

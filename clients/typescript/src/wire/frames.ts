@@ -53,6 +53,8 @@ export type Upstream = {
       type: "sendToGroup";
       /** Replaces the session's earlier such message to the group. */
       latest?: boolean;
+      /** The whole seconds of `ttlSeconds` that have passed. */
+      ageSeconds?: number;
       /** Set if the frame starts a stream. */
       stream?: {
         /** The id of the stream. */

@@ -118,6 +118,7 @@ const UPSTREAM: Schema = {
       6: metadata,
       7: ["stream", STREAM_START],
       1001: boolean("latest"),
+      1002: integer("ageSeconds"),
     },
   ],
   5: ["event", { 1: string("event"), 2: data, 3: ackId, 4: metadata }],
