@@ -185,7 +185,7 @@ impl Client {
     /// If the socket is lost first, the client repeats the call under the same invocation id after the
     /// resume. If the handler has already answered, the gateway returns the response that it has stored.
     /// Calls are not saved in the client's store. To get the response after a restart, give the call an
-    /// [id](Content::id) and repeat it.
+    /// [id](Content::id) and repeat it. An id lasts one session, so after a lost session the handler may run again.
     ///
     /// # Errors
     /// Fails as [`Client::publish`] does, but is not retried. If it fails with the name
