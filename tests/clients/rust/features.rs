@@ -612,16 +612,13 @@ fn a_publish_that_is_resent_after_its_time_to_live_is_expired_unless_it_was_stor
     run(Setup::Json, async |hub| {
         let reader = hub.bystander(&["g"]).await;
         let (client, _events) = Events::connect(hub.builder()).await;
-        let publish = async |text, seconds| {
-            let content = Content::text(text).ttl_seconds(seconds);
-            client.enqueue("g", content).await.unwrap()
-        };
+        let publish = |text, seconds| client.enqueue("g", Content::text(text).ttl_seconds(seconds));
         hub.stall(Direction::ServerToClient);
-        let stored = publish("stored", 3).await;
+        let stored = publish("stored", 3).await.unwrap();
         with_timeout(reader.next_message()).await.unwrap();
         hub.stall(Direction::ClientToServer);
-        let late = publish("late", 1).await;
-        let in_time = publish("end", 300).await;
+        let late = publish("late", 1).await.unwrap();
+        let in_time = publish("end", 300).await.unwrap();
         tokio::time::sleep(Duration::from_secs(3)).await;
         hub.cut().await;
 

@@ -219,10 +219,8 @@ impl<'a> MessageSource<'a> {
     /// Like `group_parts`, for the messages that subscriptions take. The parts of a stream are left out,
     /// because competing workers would each get only some of them.
     pub fn queued_parts(self) -> impl Iterator<Item = (u32, &'a GroupName)> {
-        let excluding = match self {
-            Self::Sent(sent) if sent.is_job_despite_exclusions => self.partly_addressed_group(),
-            _ => None,
-        };
+        let is_job = matches!(self, Self::Sent(sent) if sent.is_job_despite_exclusions);
+        let excluding = self.partly_addressed_group().filter(|_| is_job);
         self.group_parts()
             .take_while(move |_| !matches!(self, Self::Streamed(_)))
             .chain(excluding.map(|group| (0, group)))

@@ -79,6 +79,17 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
         batch.report_if_refused(request, &slot);
         return Ok(slot);
     }
+    validate_new(batch, request, ack, arrived_at)
+}
+
+/// Like `validate`, for a request that repeats no earlier one.
+#[inline]
+fn validate_new(
+    batch: &mut Batch,
+    request: &Upstream,
+    ack: Option<AckKey>,
+    arrived_at: Time,
+) -> Result<Slot, Refusal> {
     let clears_suspects = retry_guard::on_new_request(batch, request);
 
     // A request that becomes a record is matched without `..`, so that the compiler reports a new property here.
@@ -273,17 +284,17 @@ fn leave(batch: &mut Batch, group: &GroupName) -> Result<Body, Refusal> {
 
 /// Refuses a publish whose time to live has passed on its way here.
 fn check_age(request: &Upstream) -> Result<(), Refusal> {
-    match request {
-        Upstream::SendToGroup {
-            ttl_seconds: ttl @ 1..,
-            age_seconds,
-            ..
-        } if age_seconds >= ttl => {
-            let message = "The message's time to live has passed, so it was not published.";
-            Err(Refusal::Invalid(AckError::new(ErrorName::Expired, message)))
-        }
-        _ => Ok(()),
+    if let Upstream::SendToGroup {
+        ttl_seconds: ttl @ 1..,
+        age_seconds,
+        ..
+    } = request
+        && age_seconds >= ttl
+    {
+        let message = "The message's time to live has passed, so it was not published.";
+        return Err(Refusal::Invalid(AckError::new(ErrorName::Expired, message)));
     }
+    Ok(())
 }
 
 /// Refuses a record that a feature's hub-wide state rejects, for example because its message id has been used.

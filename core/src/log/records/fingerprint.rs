@@ -148,13 +148,7 @@ impl Fingerprint {
                 group,
                 action,
                 ack_id: _,
-            } => {
-                head.tag(7).text(group.as_str()).text(action.name());
-                if let GroupStateAction::Set(Some(state)) = action {
-                    head.text(state.as_json());
-                }
-                head.finish(&[])
-            }
+            } => head.group_state(group, action).finish(&[]),
         }
     }
 
@@ -368,6 +362,14 @@ impl Head {
         self.number(settlements.len() as u64);
         for settlement in settlements {
             self.settle(settlement);
+        }
+        self
+    }
+
+    fn group_state(&mut self, group: &GroupName, action: &GroupStateAction) -> &mut Self {
+        self.tag(7).text(group.as_str()).text(action.name());
+        if let GroupStateAction::Set(Some(state)) = action {
+            self.text(state.as_json());
         }
         self
     }

@@ -158,14 +158,24 @@ impl Record {
 
     /// Returns the lowest version that can express the record.
     fn version(&self) -> u8 {
-        let needs_third = match &self.body {
-            Body::Message(MessageRecord::Published(published)) => {
-                published.has_receipt || published.clears_suspects
-            }
-            Body::Message(MessageRecord::Sent(sent)) => sent.is_job_despite_exclusions,
-            Body::Session(record) => matches!(record, SessionRecord::GroupState { .. }),
-            body => matches!(body, Body::GroupStatesSent(_)),
-        };
+        let needs_third = matches!(
+            self.body,
+            Body::Message(
+                MessageRecord::Published(
+                    Published {
+                        has_receipt: true,
+                        ..
+                    } | Published {
+                        clears_suspects: true,
+                        ..
+                    }
+                ) | MessageRecord::Sent(Sent {
+                    is_job_despite_exclusions: true,
+                    ..
+                })
+            ) | Body::Session(SessionRecord::GroupState { .. })
+                | Body::GroupStatesSent(_)
+        );
         if needs_third {
             return THIRD_VERSION;
         }

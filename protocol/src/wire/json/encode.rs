@@ -1,5 +1,7 @@
 //! Encodes client and gateway messages as JSON.
 
+use std::num::NonZero;
+
 use std::io;
 use std::num::NonZeroU16;
 
@@ -13,9 +15,10 @@ use super::data_type;
 use crate::wire::group_state::items_of;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, EventName, GroupName, Message, Metadata, Opcode,
-    Payload, PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError,
-    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, write_frame_header,
+    AckError, AckId, Delivery, Downstream, EventName, GroupName, GroupStateAction, Message,
+    Metadata, Opcode, Payload, PayloadKind, PositionFields, Sender, Settle, SharedBody,
+    StreamAction, StreamError, StreamId, StreamOptions, StreamPart, Tombstone, TransactionMessage,
+    Upstream, UserId, write_frame_header,
 };
 
 /// The initial capacity for everything but the payload and metadata, in bytes. It is enough for most
@@ -158,13 +161,7 @@ impl Properties for Downstream {
                 optional(object, "groups", groups.as_deref().map(group_names))?;
                 position_fields(object, position.as_deref())
             }
-            Self::Ended(tombstone) => {
-                system_event(object, "ended")?;
-                object.serialize_entry("knownFrom", &tombstone.known_from)?;
-                let ranges = tombstone.executed.iter();
-                let pairs = Vec::from_iter(ranges.map(|range| [range.start(), range.end()]));
-                object.serialize_entry("executed", &pairs)
-            }
+            Self::Ended(tombstone) => ended(object, tombstone),
             Self::Disconnected { message } => {
                 system_event(object, "disconnected")?;
                 object.serialize_entry("message", message)
@@ -272,11 +269,7 @@ impl Properties for Upstream {
                 group_request(object, "sendToGroup", group, *ack_id)?;
                 payload.write(object)?;
                 flag(object, "latest", *is_latest)?;
-                optional(
-                    object,
-                    "ageSeconds",
-                    (*age_seconds != 0).then_some(age_seconds),
-                )?;
+                optional(object, "ageSeconds", NonZero::new(*age_seconds))?;
                 publish_options(object, *no_echo, *ttl_seconds, metadata)
             }
             Self::Transaction {
@@ -296,13 +289,7 @@ impl Properties for Upstream {
                 credit,
                 worker,
                 ack_id,
-            } => {
-                object.serialize_entry("type", "subscribe")?;
-                object.serialize_entry("subscription", subscription)?;
-                object.serialize_entry("credit", credit)?;
-                optional(object, "worker", worker.as_ref())?;
-                optional(object, "ackId", *ack_id)
-            }
+            } => subscribe_request(object, subscription, *credit, worker.as_deref(), *ack_id),
             Self::Unsubscribe {
                 subscription,
                 ack_id,
@@ -346,16 +333,45 @@ impl Properties for Upstream {
                 group,
                 action,
                 ack_id,
-            } => {
-                group_request(object, action.name(), group, *ack_id)?;
-                optional(object, "state", action.entries())
-            }
+            } => state_request(object, group, action, *ack_id),
             Self::Invalid { ack_id, .. } => {
                 object.serialize_entry("type", "sendToGroup")?;
                 optional(object, "ackId", *ack_id)
             }
         }
     }
+}
+
+fn ended<M: SerializeMap>(object: &mut M, tombstone: &Tombstone) -> Result<(), M::Error> {
+    system_event(object, "ended")?;
+    object.serialize_entry("knownFrom", &tombstone.known_from)?;
+    let ranges = tombstone.executed.iter();
+    let pairs = Vec::from_iter(ranges.map(|range| [range.start(), range.end()]));
+    object.serialize_entry("executed", &pairs)
+}
+
+fn subscribe_request<M: SerializeMap>(
+    object: &mut M,
+    subscription: &str,
+    credit: u32,
+    worker: Option<&str>,
+    ack_id: Option<AckId>,
+) -> Result<(), M::Error> {
+    object.serialize_entry("type", "subscribe")?;
+    object.serialize_entry("subscription", subscription)?;
+    object.serialize_entry("credit", &credit)?;
+    optional(object, "worker", worker)?;
+    optional(object, "ackId", ack_id)
+}
+
+fn state_request<M: SerializeMap>(
+    object: &mut M,
+    group: &GroupName,
+    action: &GroupStateAction,
+    ack_id: Option<AckId>,
+) -> Result<(), M::Error> {
+    group_request(object, action.name(), group, ack_id)?;
+    optional(object, "state", action.entries())
 }
 
 fn event_request<M: SerializeMap>(

@@ -345,62 +345,12 @@ fn malformed(_: prost::DecodeError) -> DecodeError {
 /// for become `Unknown`.
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     use downstream_message::Message as DownstreamKind;
-    use system_message::Message as System;
     let decoded = schema::DownstreamMessage::decode(frame.clone()).map_err(malformed)?;
     let control = match decoded.message {
         Some(DownstreamKind::Data(data)) => return message(frame, data),
         Some(DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Connected(connected)),
-        })) => {
-            let user_id = (!connected.user_id.is_empty()).then(|| UserId::new(&connected.user_id));
-            Downstream::Connected {
-                connection_id: ConnectionId::new(&connected.connection_id),
-                user_id,
-                reconnection_token: connected.reconnection_token.map(ReconnectionToken),
-                position: PositionFields::decode(
-                    connected.position,
-                    connected.rewound,
-                    connected.complete,
-                    None,
-                ),
-                message_bytes_max: connected.message_bytes_max,
-                groups: optional_group_list(&connected.groups)?,
-            }
-        }
-        Some(DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Ended(ended)),
-        })) => Downstream::Ended(tombstone(&ended)?),
-        Some(DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Disconnected(disconnected)),
-        })) => Downstream::Disconnected {
-            message: disconnected.reason,
-        },
-        Some(DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Unsubscribed(unsubscribed)),
-        })) => Downstream::Unsubscribed {
-            subscription: unsubscribed.subscription,
-            error: required_error(unsubscribed.error)?,
-        },
-        Some(DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Renewed(renewed)),
-        })) => Downstream::Renewed {
-            groups: group_list(&renewed.groups)?,
-            named: optional_group_list(&renewed.named)?,
-            removals: renewed.removals,
-            interrupted: group_list(&renewed.interrupted)?,
-        },
-        Some(DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Removed(removed)),
-        })) => Downstream::Removed {
-            groups: group_list(&removed.groups)?,
-            revision: removed.revision,
-        },
-        Some(DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Added(added)),
-        })) => Downstream::Added {
-            groups: group_list(&added.groups)?,
-            revision: added.revision,
-        },
+            message: Some(system),
+        })) => system_event(system)?,
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
             error: if ack.success {
@@ -449,6 +399,50 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
         _ => return Ok(ServerMessage::Unknown),
     };
     Ok(ServerMessage::Control(control))
+}
+
+fn system_event(message: system_message::Message) -> Result<Downstream, DecodeError> {
+    use system_message::Message as System;
+    Ok(match message {
+        System::Connected(connected) => {
+            let user_id = (!connected.user_id.is_empty()).then(|| UserId::new(&connected.user_id));
+            Downstream::Connected {
+                connection_id: ConnectionId::new(&connected.connection_id),
+                user_id,
+                reconnection_token: connected.reconnection_token.map(ReconnectionToken),
+                position: PositionFields::decode(
+                    connected.position,
+                    connected.rewound,
+                    connected.complete,
+                    None,
+                ),
+                message_bytes_max: connected.message_bytes_max,
+                groups: optional_group_list(&connected.groups)?,
+            }
+        }
+        System::Ended(ended) => Downstream::Ended(tombstone(&ended)?),
+        System::Disconnected(disconnected) => Downstream::Disconnected {
+            message: disconnected.reason,
+        },
+        System::Unsubscribed(unsubscribed) => Downstream::Unsubscribed {
+            subscription: unsubscribed.subscription,
+            error: required_error(unsubscribed.error)?,
+        },
+        System::Renewed(renewed) => Downstream::Renewed {
+            groups: group_list(&renewed.groups)?,
+            named: optional_group_list(&renewed.named)?,
+            removals: renewed.removals,
+            interrupted: group_list(&renewed.interrupted)?,
+        },
+        System::Removed(removed) => Downstream::Removed {
+            groups: group_list(&removed.groups)?,
+            revision: removed.revision,
+        },
+        System::Added(added) => Downstream::Added {
+            groups: group_list(&added.groups)?,
+            revision: added.revision,
+        },
+    })
 }
 
 fn tombstone(ended: &system_message::Ended) -> Result<Tombstone, DecodeError> {

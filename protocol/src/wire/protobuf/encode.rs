@@ -67,8 +67,9 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
         }
         Downstream::Ended(tombstone) => system(System::Ended(ended(tombstone))),
         Downstream::Disconnected { message } => {
+            let reason = message.clone();
             system(System::Disconnected(system_message::Disconnected {
-                reason: message.clone(),
+                reason,
             }))
         }
         Downstream::Renewed {
@@ -140,11 +141,8 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             error: cause.as_ref().map(error),
         }),
     };
-    schema::DownstreamMessage {
-        message: Some(downstream),
-    }
-    .encode_to_vec()
-    .into()
+    let message = Some(downstream);
+    schema::DownstreamMessage { message }.encode_to_vec().into()
 }
 
 fn group_state_items(group: String, payload: &[u8]) -> schema::GroupStateItems {

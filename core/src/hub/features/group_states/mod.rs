@@ -64,12 +64,10 @@ impl Feature for GroupStates {
 
     #[inline]
     fn finish_record(&mut self, ctx: &mut ApplyContext) {
-        match &ctx.record.body {
-            Body::GroupStatesSent(sent) => {
-                sent.removed.iter().for_each(|key| self.queue.remove(key))
-            }
-            body if body.empties_hub() => self.queue.remove_up_to(ctx.offset),
-            _ => {}
+        if let Body::GroupStatesSent(sent) = &ctx.record.body {
+            sent.removed.iter().for_each(|key| self.queue.remove(key));
+        } else if ctx.record.body.empties_hub() {
+            self.queue.remove_up_to(ctx.offset);
         }
     }
 

@@ -52,20 +52,11 @@ impl Feature for GuardUpkeep {
     fn finish_record(&mut self, ctx: &mut ApplyContext) {
         let record = ctx.record;
         let offset = ctx.offset;
-        let (has_receipt, clears_suspects) = match &record.body {
-            Body::Message(MessageRecord::Published(published)) => {
-                (published.has_receipt, published.clears_suspects)
-            }
-            Body::Message(MessageRecord::Transaction(_) | MessageRecord::Streamed(_)) => {
-                let session = ctx.session.and_then(|key| ctx.sessions.get(key));
-                let has_receipts = session.is_some_and(|it| it.features.retry_guard.has_receipts());
-                (false, has_receipts)
-            }
-            _ => (false, false),
-        };
-        let original = match record.body {
-            Body::Ack(AckRecord::RetrySuppressed { original, .. }) => Some(original),
-            _ => None,
+        let (has_receipt, clears_suspects) = receipt_effects(ctx);
+        let original = if let Body::Ack(AckRecord::RetrySuppressed { original, .. }) = record.body {
+            Some(original)
+        } else {
+            None
         };
         let is_by_rule = ctx.rules().is_retry_guard_on() && is_guarded(&record.body);
         let is_tracked = has_receipt || is_by_rule || original.is_some();
@@ -98,6 +89,23 @@ impl Feature for GuardUpkeep {
         if let Some(key) = validated.session {
             schedule_ping(ctx, key);
         }
+    }
+}
+
+/// Returns whether the record's request has a receipt, and whether it makes the guard forget all earlier requests.
+#[inline]
+fn receipt_effects(ctx: &mut ApplyContext) -> (bool, bool) {
+    let Body::Message(record) = &ctx.record.body else {
+        return (false, false);
+    };
+    match record {
+        MessageRecord::Published(published) => (published.has_receipt, published.clears_suspects),
+        MessageRecord::Transaction(_) | MessageRecord::Streamed(_) => {
+            let session = ctx.session.and_then(|key| ctx.sessions.get(key));
+            let has_receipts = session.is_some_and(|it| it.features.retry_guard.has_receipts());
+            (false, has_receipts)
+        }
+        MessageRecord::Sent(_) => (false, false),
     }
 }
 

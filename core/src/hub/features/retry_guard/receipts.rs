@@ -113,7 +113,11 @@ pub fn holds_acks(ctx: &mut LiveContext, key: SessionKey) -> bool {
             sdk.probe = Probe::Failed;
         }
         Probe::AwaitsAnswer(until) if ctx.now >= until => sdk.probe = Probe::Passed,
-        _ => {}
+        Probe::NotBegun
+        | Probe::AwaitsPong(_)
+        | Probe::AwaitsAnswer(_)
+        | Probe::Passed
+        | Probe::Failed => {}
     }
     let deadline = match sdk.probe {
         Probe::AwaitsPong(since) => since.plus_ms(PROBE_PONG_WAIT_MS),
@@ -173,9 +177,10 @@ pub fn send_before(
     if newest <= sdk.sent_through || !outbox.is_current(sdk.socket) {
         return None;
     }
-    sdk.sent_through = match sdk.probe {
-        Probe::Failed => FINAL_RECEIPT,
-        _ => newest,
+    sdk.sent_through = if sdk.probe == Probe::Failed {
+        FINAL_RECEIPT
+    } else {
+        newest
     };
     let token = ReconnectionToken(format!("{}.{}", sdk.token.0, sdk.sent_through.0));
     // That token is older, and this frame lets the client's streams go on just as well.
