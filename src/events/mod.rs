@@ -499,7 +499,7 @@ async fn send_connect(
         && kind.as_bytes().starts_with(b"text/html")
     {
         let failure = format!(
-            "{status} with a web page: mount the handler before any check for CSRF or logins"
+            "{status} with a web page: unless the handler itself has sent it, mount the handler before any check for CSRF or logins"
         );
         handler.log_failure(SystemEvent::Connect.name(), &failure);
     }

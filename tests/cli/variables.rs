@@ -293,6 +293,11 @@ fn a_key_that_comes_with_more_than_itself_is_refused() {
         ),
         (format!("{{\n  \"key\": \"{KEY}\"\n}}"), "this is JSON"),
         (format!("\u{200b}{KEY}"), "zero-width space"),
+        (format!("{KEY}\u{202c}"), "invisible"),
+        (format!("{KEY} # production"), "a comment"),
+        (format!("\"{KEY}\","), "includes quotes"),
+        (format!("access_key: {KEY}"), "NAME=VALUE"),
+        (format!("ACCESS_KEY_2={KEY}"), "NAME=VALUE"),
         (format!("{KEY} \n"), "a space at one end"),
     ] {
         client::assert_exits(check(saved), 2, cause);
@@ -300,6 +305,7 @@ fn a_key_that_comes_with_more_than_itself_is_refused() {
     for saved in [
         format!("{KEY}\r\n"),
         format!("{KEY}key=="),
+        format!("monkey={KEY}"),
         format!("'{KEY} \"x=1"),
     ] {
         assert_eq!(check(saved).0, 0);
@@ -325,7 +331,15 @@ fn a_rule_without_effect_and_an_empty_path_are_named() {
                 .map(|text| format!("[[{key}]]\ngroups = '{text}'\n"));
             check(&String::from_iter(sections))
         };
-        for pattern in ["room.*, dm.*", "room.* ", "{room,dm}.*", "room, dm"] {
+        for pattern in [
+            "room.*, dm.*",
+            "room.* ",
+            "{room,dm}.*",
+            "room.*, lobby",
+            "a.*;b.*",
+            "room.{id}",
+            "\"a.*\"",
+        ] {
             client::assert_exits(rules(&[pattern]), 2, "must be one pattern");
         }
         for hiding in [
@@ -342,7 +356,9 @@ fn a_rule_without_effect_and_an_empty_path_are_named() {
             "room.*",
             "room.**",
             "*",
-            "52.5,13.4",
+            "tile.*,*",
+            "user.auth0|*",
+            "Sales, EMEA.x.y",
             "**",
         ];
         assert_eq!(rules(&useful).0, 0);

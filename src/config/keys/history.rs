@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Config, Durability, GIB, MIB, Store, hub_key};
 use crate::config::ConfigError;
+use crate::config::values::QUOTES;
 
 /// The longest time for which history or the log is kept: 30 days, in seconds.
 pub(super) const KEEP_SECONDS_MAX: u32 = 30 * 24 * 3600;
@@ -163,6 +164,16 @@ fn default_seconds() -> u32 {
     24 * 3600
 }
 
+/// Returns true for a list of patterns, or for another tool's syntax. A name such as `auth0|7` or `Sales, EMEA` is neither.
+fn is_more_than_a_pattern(text: &str) -> bool {
+    let is_pattern = |part: &&str| part.contains('*') && !part.trim_matches('*').is_empty();
+    let patterns = text.split([',', ';', '|', ' ']).filter(is_pattern).count();
+    patterns > usize::from(!text.contains(", "))
+        || (text.contains('{') && text.contains('}'))
+        || (text.starts_with(QUOTES) && text.ends_with(QUOTES))
+        || text.trim() != text
+}
+
 /// Deserializes a pattern for group names, and refuses an invalid one.
 pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(
     input: D,
@@ -173,12 +184,11 @@ pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(
     if GroupPattern::parse(&pattern).is_none() {
         return Err(D::Error::custom(ADVICE));
     }
-    let is_list = pattern.contains([',', '|']) && pattern.contains(['*', '{', ' ']);
-    if is_list || pattern.trim() != pattern {
-        return Err(D::Error::custom(format!(
-            "{pattern:?} must be one pattern, without spaces around it: write a rule for each. To match such a \
-             character in a name, write ?"
-        )));
+    if is_more_than_a_pattern(&pattern) {
+        return Err(D::Error::custom(
+            "must be one pattern, without braces, and without spaces or quotes around it: write a rule for each \
+             pattern. To match such a character in a name, write ?",
+        ));
     }
     Ok(pattern)
 }

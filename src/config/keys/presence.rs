@@ -15,7 +15,7 @@ use super::{Config, PresenceEvent};
 pub struct Presence {
     /// The groups that have presence. Give a group's name, or a pattern such as `room.*`. In a pattern, `?`
     /// matches one character and `*` matches any number of characters, but neither matches a dot. `**` also
-    /// matches dots.
+    /// matches dots. The first rule that matches a group applies.
     ///
     /// Danger: the gateway publishes a group's presence in a companion group, such as `lobby!presence` for the
     /// group `lobby`. Anyone who may join the companion group can see the user ids and metadata of the group's

@@ -117,10 +117,11 @@ impl Variables {
             if is_for_another_program(&key) || file_text.contains(&format!(":{name}}}")) {
                 continue;
             }
-            // A start script may have read the file into the secret's own variable.
+            // A start script may have read the file into the secret's own setting.
             if let Some(secret) = key.strip_suffix("_file")
                 && Config::schema()["properties"][secret]["x-secret"] == true
                 && self.name_of(secret).is_none()
+                && !file_text.lines().any(|line| line.starts_with(secret))
             {
                 let variable = name.trim_end_matches("_FILE");
                 return Err(ConfigError::Variable {

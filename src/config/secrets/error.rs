@@ -27,6 +27,9 @@ pub enum BadSecret {
     /// The text is a line of an env file.
     #[error("this is a line of the form NAME=VALUE, not a secret: keep only the value")]
     Assignment,
+    /// The text ends in a comment, which `docker run --env-file` keeps.
+    #[error("the secret includes a comment: remove it")]
+    Comment,
     /// The text is a JSON document, as secret managers return it.
     #[error("this is JSON, not a secret: keep only the secret's own text")]
     Json,

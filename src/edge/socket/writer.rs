@@ -165,7 +165,7 @@ impl<S: AsyncWrite + Reset + Unpin + Send + 'static> Writer<S> {
                         if timer.as_mut().poll(context).is_pending() {
                             break;
                         }
-                        if handshake.is_final() {
+                        if handshake.is_abandoned() {
                             io.0.reset_on_drop();
                         }
                     }
@@ -256,7 +256,7 @@ impl<S> State<S> {
     {
         let mut next = Phase::Closed;
         if let Phase::Open(io, driver) = std::mem::replace(&mut self.phase, Phase::Closed) {
-            let is_abandoned = driver.is_blocked() && driver.is_final();
+            let is_abandoned = driver.is_abandoned();
             if let Some(handshake) = driver.end(close_mode) {
                 next = Phase::Closing(io, Box::new(handshake), Instant::now() + CLOSE_TIMEOUT);
             } else if is_abandoned {

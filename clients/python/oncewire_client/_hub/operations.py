@@ -247,8 +247,8 @@ class Operations:
         `Message` describes `data`, `message_id`, `metadata` and `ttl_seconds` in full.
 
         To leave out some members, such as the sender, list their connection ids in
-        `excluded`. The message then reaches only the group's other current members, and
-        history does not keep the message.
+        `excluded`. The message then reaches only the group's other current members and
+        its job queues, and history does not keep the message.
 
         Returns `True` if this call has published the message, and `False` if the hub
         had already published a message with this `message_id`. Raises `PayloadMismatch`

@@ -238,8 +238,8 @@ export class Hub {
    * value with a comma, call {@link transaction} instead.
    *
    * With the option `excluded`, the message reaches only the group's other
-   * current members. History does not keep such a message, and its data can't
-   * be `{ protobuf }`.
+   * current members and its job queues. History does not keep such a message,
+   * and its data can't be `{ protobuf }`.
    *
    * For a value of which only the newest matters, pass the option `latest`.
    *

@@ -27,7 +27,7 @@ use crate::log::{CurrentTime, Time};
 use crate::session::{
     AttachId, Deflation, SentItem, SharedOutbox, TransmitStatus, slow_transfer_ms,
 };
-use crate::wire::{CompressedSizes, UnwrittenBytes};
+use crate::wire::{CloseCode, CompressedSizes, UnwrittenBytes};
 
 /// A non-blocking byte sink. A method that cannot make progress returns `Pending` and wakes the task later.
 pub trait Connection {
@@ -467,9 +467,9 @@ impl SocketWriter {
         WriteStep::Wrote
     }
 
-    /// Returns true if no client can resume the socket's session.
-    pub fn is_final(&self) -> bool {
-        self.outbox.lock().is_final()
+    /// Returns true if the client takes no bytes, and can't resume its session.
+    pub fn is_abandoned(&self) -> bool {
+        self.is_blocked() && self.outbox.lock().is_final()
     }
 
     /// Stops writing. If it is the gateway that ends the socket, records the cause in the link, for the
@@ -490,6 +490,7 @@ impl SocketWriter {
         match close_mode {
             CloseMode::Close(close) => Some(CloseHandshake {
                 writer: self,
+                is_orderly: is_orderly(&close),
                 close,
                 is_shut_down: false,
             }),
@@ -508,12 +509,20 @@ pub struct CloseHandshake {
     close: Bytes,
     /// True once the close frame has been written and the connection's write direction is shut down.
     is_shut_down: bool,
+    /// True if the application has closed the session, or the gateway drains.
+    is_orderly: bool,
+}
+
+fn is_orderly(close_frame: &[u8]) -> bool {
+    let codes = [CloseCode::Normal, CloseCode::GoingAway].map(|code| (code as u16).to_be_bytes());
+    codes.iter().any(|code| close_frame.get(2..4) == Some(code))
 }
 
 impl CloseHandshake {
-    /// See [`SocketWriter::is_final`].
-    pub fn is_final(&self) -> bool {
-        self.writer.is_final()
+    /// Like [`SocketWriter::is_abandoned`]. A slow client must still get a close frame that has been written, and all that
+    /// precedes an orderly one.
+    pub fn is_abandoned(&self) -> bool {
+        !self.is_shut_down && !self.is_orderly && self.writer.outbox.lock().is_final()
     }
 
     /// Completes when the reader has ended, normally because the client closed its side, or when a write
@@ -523,6 +532,7 @@ impl CloseHandshake {
             writer,
             close,
             is_shut_down,
+            ..
         } = self;
         if !*is_shut_down {
             if ready!(Self::poll_send_close(writer, close, io, context)).is_err() {

@@ -41,7 +41,7 @@ fn spawn_reader(read: fn(&mut Text) -> io::Result<Option<String>>) -> Input {
     receiver
 }
 
-/// Removes the byte order marks of files that `cat` has joined. Fails at a NUL, which no text file has.
+/// Removes a byte order mark at the start of each line, where `cat` has joined files. Fails at a NUL, which no text file has.
 fn clean(mut text: String) -> io::Result<String> {
     const MARK: char = '\u{feff}';
     if text.contains('\0') {
@@ -50,7 +50,7 @@ fn clean(mut text: String) -> io::Result<String> {
         ));
     }
     if text.contains(MARK) {
-        text = text.replace(MARK, "");
+        text = text.trim_start_matches(MARK).replace("\n\u{feff}", "\n");
     }
     Ok(text)
 }

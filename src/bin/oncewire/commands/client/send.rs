@@ -289,7 +289,7 @@ fn json_problem(data: &str) -> String {
             let reason = error
                 .to_string()
                 .replace(" at line 1 column ", " at column ");
-            format!("the data is not valid JSON ({reason}): write one message per line")
+            format!("the data is not valid JSON ({reason}). In a file, write one message per line")
         }
     }
 }

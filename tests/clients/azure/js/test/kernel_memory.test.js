@@ -7,7 +7,11 @@ import { describe, test } from "node:test";
 
 import { clientUrl } from "../../../../tools/js/client.js";
 import { Gateway } from "../../../../tools/js/gateway.js";
-import { JsonClient } from "../../../../tools/js/json_client.js";
+import {
+  JSON_SUBPROTOCOL,
+  JsonClient,
+  RELIABLE_SUBPROTOCOL,
+} from "../../../../tools/js/json_client.js";
 import { serviceOf } from "../../../../tools/js/service.js";
 import { sleep, until } from "../../../../tools/js/waiting.js";
 
@@ -24,9 +28,9 @@ function queuesOf(client, gateway) {
   }
 }
 
-async function connect(t, gateway) {
+async function connect(t, gateway, offer) {
   const url = await clientUrl(gateway.endpoint, { groups: ["g"] });
-  const client = await JsonClient.connect(t, url);
+  const client = await JsonClient.connect(t, url, offer);
   await client.connected();
   client.port = client.socket._socket.localPort;
   client.socket.on("error", () => {});
@@ -39,7 +43,7 @@ async function publish(gateway, count) {
 }
 
 const skip = process.platform !== "linux";
-describe("kernel memory", { skip, concurrency: 3 }, () => {
+describe("kernel memory", { skip, concurrency: 5 }, () => {
   const toml = "outbox_bytes_max = 4_000_000";
 
   test("a stalled reader whose session has ended leaves nothing", async (t) => {
@@ -52,13 +56,27 @@ describe("kernel memory", { skip, concurrency: 3 }, () => {
     await until("the reset", () => !queuesOf(client, gateway));
   });
 
-  test("a stalled reader gets no reset in a drain", async (t) => {
-    const gateway = await Gateway.start(t, { toml, disk: true });
+  for (const offer of [RELIABLE_SUBPROTOCOL, JSON_SUBPROTOCOL]) {
+    test(`a stalled reader gets no reset in a drain, on ${offer}`, async (t) => {
+      const gateway = await Gateway.start(t, { toml, disk: true });
+      const client = await connect(t, gateway, [offer]);
+      client.socket.pause();
+      await publish(gateway, 30);
+      await gateway.stop();
+      assert.ok(queuesOf(client, gateway).unsent > 0);
+    });
+  }
+
+  test("an orderly close reaches a reader that pauses beyond the handshake", async (t) => {
+    const gateway = await Gateway.start(t);
     const client = await connect(t, gateway);
     client.socket.pause();
-    await publish(gateway, 30);
-    await gateway.stop();
-    assert.ok(queuesOf(client, gateway).unsent > 0);
+    await publish(gateway, 2);
+    await serviceOf(gateway).closeAllConnections();
+    await sleep(7_000);
+    client.socket.resume();
+    assert.equal((await client.closed()).code, 1000);
+    assert.equal(client.of("message").length, 2);
   });
 
   test("an upload behind a slow handler is bounded", async (t) => {
