@@ -75,7 +75,7 @@ describe("kernel memory", { skip, concurrency: 5 }, () => {
     await serviceOf(gateway).closeAllConnections();
     await sleep(7_000);
     client.socket.resume();
-    assert.equal((await client.closed()).code, 1000);
+    assert.equal(await client.closed(), 1000);
     assert.equal(client.of("message").length, 2);
   });
 
