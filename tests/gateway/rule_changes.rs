@@ -45,7 +45,7 @@ async fn a_change_that_costs_no_message_needs_no_confirmation() {
 #[tokio::test]
 async fn a_change_that_costs_a_message_waits_and_a_join_says_so() {
     for rules in [
-        "{ groups = '**', seconds = 600 }, { groups = 'room.*' }",
+        "{ groups = 'room.1', seconds = 600 }, { groups = '**' }",
         "{ groups = 'room.*', messages_max = 1 }, { groups = 'news' }",
         "{ groups = 'news' }",
     ] {

@@ -103,6 +103,16 @@ test("a lost session is a gap without a group before the next direct message", a
   assert.deepEqual([scene.log, handle.gaps], [["direct", 1], 0]);
 });
 
+test("a handle is ready before the gap of its rewind, whose listener may close it", async (t) => {
+  const scene = await sceneOf(t, "kept");
+  for (let number = 0; number < 25; number++) await scene.send(number);
+  const client = await scene.start();
+  const handle = client.group(scene.group, { rewind: 25 });
+  client.on("gap", () => handle.close());
+  assert.equal((await handle.ready).complete, false);
+  assert.deepEqual(scene.log, ["gap"]);
+});
+
 test("the gap without a group waits for messages(), also across a restart", async (t) => {
   const scene = await sceneOf(t);
   const store = memoryStore();

@@ -359,7 +359,8 @@ impl NatsArgs {
 /// This never fails. If a reference cannot be resolved, the returned `Secret` holds the error, and
 /// `Secret::problem` returns it.
 pub fn parse_secret(text: &str) -> Result<Secret, Infallible> {
-    Ok(Secret::resolve(text))
+    // What `oncewire token` prints ends in a line break, and can be a client's `--connect`.
+    Ok(Secret::resolve(text.trim_end_matches(['\r', '\n'])))
 }
 
 /// Overwrites `setting` if `new_value` is `Some`.

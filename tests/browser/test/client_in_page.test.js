@@ -512,8 +512,12 @@ test("the client in a page", async (t) => {
       await page.evaluate(enter);
       await sleep(page, () => send("nap", [2, 3]));
       await waitForValue(page, "got", 3);
-      // Only direct messages have a gap.
-      assert.deepEqual(await page.evaluate(() => events.gap), [{}]);
+      // The reload is a gap everywhere, but the sleep only in the direct messages.
+      assert.deepEqual(await page.evaluate(() => events.gap), [
+        { reason: "restart" },
+        { group: "nap", reason: "restart" },
+        { reason: "session" },
+      ]);
       assert.deepEqual(await valuesOf(page, "got"), [2, 3]);
     },
   );
@@ -534,7 +538,11 @@ test("the client in a page", async (t) => {
         await sleep(page, () => send("token", [last - 1, last]));
         await waitForValue(page, "got", last);
         const gaps = await page.evaluate(() => events.gap.splice(0));
-        assert.deepEqual(gaps, [{}], "only direct messages have a gap");
+        assert.deepEqual(
+          gaps,
+          [{ reason: "session" }],
+          "only direct messages have a gap",
+        );
         assert.deepEqual(await valuesOf(page, "got"), numbers(last));
       }
     },

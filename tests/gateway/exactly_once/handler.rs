@@ -114,7 +114,7 @@ impl Handler {
                 echo.into_response()
             }
             "size" => "x".repeat(body.parse().unwrap()).into_response(),
-            "empty" => StatusCode::NO_CONTENT.into_response(),
+            "empty" | "disconnected" => StatusCode::NO_CONTENT.into_response(),
             _ => (
                 StatusCode::FORBIDDEN,
                 [("x-webpubsub-metadata-by", SECRET)],

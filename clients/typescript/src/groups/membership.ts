@@ -320,8 +320,9 @@ export class Membership {
       this.#enter(arrivedId);
     }
     this.#store();
-    this.reportGap();
+    // This comes first, because a listener of the gap may close the handle.
     if (!error || isAllowed) reader?.listener.onJoined?.(error ? {} : ack);
+    this.reportGap();
   }
 
   /** True for a handle's join that adds nothing to being in a named group. */

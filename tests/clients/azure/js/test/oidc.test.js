@@ -448,7 +448,7 @@ test("each invalid token gets 401 and the reason, even on an anonymous hub", asy
       /another audience/,
     ],
     "no exp": [issuer.sign({ exp: undefined }), /no expiry/],
-    "a text for nbf": [issuer.sign({ nbf: "later" }), /malformed/],
+    "a text for nbf": [issuer.sign({ nbf: "later" }), /nbf must be a number/],
     expired: [issuer.sign({ exp: now() - 310 }), /expired/],
     early: [issuer.sign({ nbf: now() + 900 }), /not valid yet/],
     "no user": [issuer.sign({ sub: undefined }), /no user in its claim sub/],
