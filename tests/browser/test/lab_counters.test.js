@@ -60,8 +60,11 @@ test("a loss in a network outage is counted at once, and no later fault is blame
   });
   const session = await lab.connectionId("S1");
 
+  // A publish whose ack the cut swallows would be repeated in the next session.
+  await lab.settle();
   await proxy.refuse();
   await proxy.strike("cut_rst");
+  await lab.setRate(5);
   await until("the end of the session", async () => {
     const response = await fetch(
       `${gateway.origin}/demo/outbox?session=${session}`,

@@ -15,9 +15,9 @@ const RETRY_DELAY_MS = 250;
 
 /**
  * Lower ack ids are left for the client's own requests, such as joins after a
- * lost session.
+ * lost session. From this one on, the gateway also sends no receipts.
  */
-const FIRST_ACK_ID = 1_001;
+const FIRST_ACK_ID = 2 ** 32;
 
 /**
  * Sends a message once. Rejects if the socket is lost before the ack arrives.
