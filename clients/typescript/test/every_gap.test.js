@@ -107,7 +107,7 @@ test("a handle is ready before the gap of its rewind, whose listener may close i
   const scene = await sceneOf(t, "kept");
   for (let number = 0; number < 25; number++) await scene.send(number);
   const client = await scene.start();
-  const handle = client.group(scene.group, { rewind: 25 });
+  const handle = client.group(scene.group, { rewind: "60m" });
   client.on("gap", () => handle.close());
   assert.equal((await handle.ready).complete, false);
   assert.deepEqual(scene.log, ["gap"]);
