@@ -7,11 +7,7 @@ import argparse
 import dataclasses
 import json
 import math
-import os
 import re
-import resource
-import shutil
-import signal
 import statistics
 import sys
 import tempfile
@@ -27,14 +23,13 @@ from oncewire_client import OncewireError
 from programs import PROGRAMS, Driver
 from servers import GROUP, SERVERS, Gateway, Redis, Scene
 from system import (
-    HERE,
-    PACKAGES,
     ROOT,
     Failed,
     cpu_seconds,
     install_peers,
     open_sockets,
     until,
+    workspace,
 )
 
 # Large messages get shorter rounds. A row is left out if it would hold too much at once.
@@ -320,21 +315,9 @@ def print_json(folder: Path, options: argparse.Namespace) -> bool:
 
 def main() -> None:
     options = parse_options()
-    # The servers and drivers have their own process groups, so this must stop them.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    PACKAGES.mkdir(parents=True, exist_ok=True)
     if not options.without_peers:
         install_peers()
-    os.environ["no_proxy"] = "127.0.0.1"
-    with tempfile.TemporaryDirectory(dir=PACKAGES) as name:
-        folder = Path(name)
-        for file in [*HERE.glob("*.js"), HERE / "package.json"]:
-            shutil.copy(file, folder)
-        (folder / "node_modules").mkdir()
-        client = folder / "node_modules/oncewire-client"
-        client.symlink_to(ROOT / "clients/typescript")
+    with workspace() as folder:
         report = print_json if options.json else print_table
         sys.exit(0 if report(folder, options) else 1)
 

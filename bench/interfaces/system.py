@@ -2,11 +2,13 @@
 
 import contextlib
 import os
+import resource
 import shutil
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -86,6 +88,7 @@ def install_once(name: str, pin: str, *commands: list[str | Path]) -> None:
     if record.exists() and record.read_text() == pin:
         return
     print(f"installing {name} in {PEERS}", file=sys.stderr)
+    PACKAGES.mkdir(parents=True, exist_ok=True)
     environment = os.environ | {"GOBIN": str(PEERS)}
     for command in commands:
         if not shutil.which(command[0]):
@@ -96,11 +99,9 @@ def install_once(name: str, pin: str, *commands: list[str | Path]) -> None:
     record.write_text(pin)
 
 
-def install_peers() -> None:
+def install_centrifugo() -> None:
+    """Installs the server, and the npm packages, which include its client."""
     install_once("centrifugo", CENTRIFUGO, ["go", "install", CENTRIFUGO])
-    create: list[str | Path] = ["micromamba", "create", "--quiet", "--yes"]
-    create += ["--prefix", PEERS / "redis", "--channel", "conda-forge", REDIS]
-    install_once("redis", REDIS, create)
     lock = HERE / "package-lock.json"
     install_once(
         "interfaces-npm",
@@ -108,6 +109,13 @@ def install_peers() -> None:
         ["cp", HERE / "package.json", lock, PACKAGES],
         ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"],
     )
+
+
+def install_peers() -> None:
+    install_centrifugo()
+    create: list[str | Path] = ["micromamba", "create", "--quiet", "--yes"]
+    create += ["--prefix", PEERS / "redis", "--channel", "conda-forge", REDIS]
+    install_once("redis", REDIS, create)
     requirements = HERE / "requirements.txt"
     install_once(
         "interfaces-pip",
@@ -115,3 +123,23 @@ def install_peers() -> None:
         [sys.executable, "-m", "venv", "--clear", "venv"],
         [PACKAGES / "venv/bin/pip", "install", "--quiet", "-r", requirements],
     )
+
+
+@contextlib.contextmanager
+def workspace() -> Iterator[Path]:
+    """Prepares this process for a run, and yields a temporary folder with the scripts.
+    There they can import both our client and the peers'."""
+    # The servers and drivers have their own process groups, so this must stop them.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    os.environ["no_proxy"] = "127.0.0.1"
+    PACKAGES.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=PACKAGES) as name:
+        folder = Path(name)
+        for file in [*HERE.glob("*.js"), HERE / "package.json"]:
+            shutil.copy(file, folder)
+        (folder / "node_modules").mkdir()
+        client = folder / "node_modules/oncewire-client"
+        client.symlink_to(ROOT / "clients/typescript")
+        yield folder
