@@ -55,6 +55,10 @@ export class LinkedPage {
     );
   }
 
+  newestText() {
+    return this.#tab.evaluate(() => globalThis.newestText);
+  }
+
   /** What the client has done so far. See `startClient`. */
   state() {
     return this.#tab.evaluate(() => ({
@@ -111,7 +115,9 @@ async function startClient({ url, options }) {
   });
   await client.start();
   void (async () => {
-    for await (const { data } of client.messages())
+    for await (const { data } of client.messages()) {
       seen.lengths.push(data.text.length);
+      globalThis.newestText = data.text;
+    }
   })();
 }

@@ -16,6 +16,8 @@ export class Relay {
   hold;
   /** The number of handshakes that it has refused. */
   refused = 0;
+  /** The path and query of each handshake. */
+  urls = [];
   #links = new Set();
 
   /** Each connection goes to the next of `gateways`. */
@@ -56,6 +58,7 @@ export class Relay {
 
   #connect(request, socket, gateway) {
     socket.on("error", () => {});
+    this.urls.push(request.url);
     if (this.hold) return this.hold(request);
     if (this.refusal) {
       this.refused++;
