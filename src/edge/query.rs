@@ -62,6 +62,8 @@ pub(super) struct Query<'a> {
     pub forgets_tombstone: bool,
     /// The `oncewire_client` of a new session: a random id that the client keeps across its sessions.
     client: Option<Cow<'a, str>>,
+    /// True for `oncewire_delta=1`, with which a socket asks for `latest` values as deltas.
+    pub takes_deltas: bool,
     /// The names of the ignored parameters that begin with `oncewire_`. They are probably mistakes.
     pub unknown: Vec<Cow<'a, str>>,
 }
@@ -89,6 +91,8 @@ impl<'a> Query<'a> {
                 && value.eq_ignore_ascii_case("forget")
             {
                 parsed.forgets_tombstone = true;
+            } else if name.eq_ignore_ascii_case("oncewire_delta") && value == "1" {
+                parsed.takes_deltas = true;
             } else if let Some(field) = parsed.field_mut(&name) {
                 if !is_utf8 {
                     return Err(UpgradeError::BadQuery);

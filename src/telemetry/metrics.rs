@@ -85,6 +85,12 @@ metrics! {
     redelivered: Counter = Counter::default() => "messages_redelivered",
     /// Times that a message was deflated, which is once for all its receivers with the same format.
     compressions: Counter = Counter::default() => "compressions",
+    /// Deltas that were computed, each once for all receivers with the same format and the same previous value.
+    deltas_computed: Counter = Counter::default() => "deltas_computed",
+    /// Bytes of the `latest` values that travelled as deltas, as whole messages.
+    delta_plain_bytes: Counter = Counter::default() => "delta_plain_bytes",
+    /// Bytes of the `latest` values that travelled as deltas, as they travelled.
+    delta_sent_bytes: Counter = Counter::default() => "delta_sent_bytes",
     /// Transactions of clients and REST callers that took effect.
     transactions: Counter = Counter::default() => "transactions",
     /// Tombstones of ended sessions in the open hubs. Some may have expired.

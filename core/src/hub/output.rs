@@ -10,7 +10,7 @@ use crate::log::{
     CommandRefusal, Disconnected, EndReason, EventId, EventSubject, Page, Position,
     PresenceNotification, Record, RewindError, SubscriptionError, Time,
 };
-use crate::session::{PermissionError, Ping, Rejection, SharedOutbox};
+use crate::session::{PacingPing, PermissionError, Ping, Rejection, SharedOutbox};
 use crate::wire::{
     ConnectionId, EventName, Message, Metadata, Payload, RewindOutcome, Upstream, UserId,
 };
@@ -103,6 +103,11 @@ impl Attachment {
         outbox.enable_compression(self.session.attach_id);
     }
 
+    /// Sends `latest` messages to this socket as deltas, if its subprotocol is reliable.
+    pub fn enable_deltas(&self) {
+        self.outbox.lock().enable_deltas(self.session.attach_id);
+    }
+
     /// Adds the size of the largest message that the client may send, in bytes, to a new session's `connected`
     /// message. Call this before the socket's writer starts.
     pub fn announce_limit(&self, message_bytes_max: u32) {
@@ -145,7 +150,12 @@ impl Attachment {
     /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong).
     /// Returns `None` if the payload does not have the form of the hub's pings, or if this socket has no
     /// unanswered ping from the hub.
-    pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
+    pub fn receive_pong(&self, payload: &[u8], now: Time) -> Option<Ping> {
+        if let Some(ping) = PacingPing::from_bytes(payload) {
+            self.outbox
+                .lock()
+                .on_pacing_pong(self.session.attach_id, ping, now);
+        }
         if let Ok(id) = payload.try_into() {
             let mut outbox = self.outbox.lock();
             outbox.on_state_pong(self.session.attach_id, u64::from_be_bytes(id));

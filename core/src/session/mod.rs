@@ -39,9 +39,9 @@ pub use memory::{
 };
 pub use outbox::{
     AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, ClientState, CloseRequest,
-    DELIVERY_BYTES, Deflation, DeliveryObserver, FIRST_ACK_WAIT_MS, MembershipChange,
-    OBSERVED_DELIVERIES_MAX, Outbox, Ping, ReaderEvent, SentItem, SessionCounters, SessionTotals,
-    SharedMessage, SharedOutbox, SocketTimes, TransmitStatus,
+    DELIVERY_BYTES, Deflation, DeliveryObserver, DeltaSizes, DeltaTask, FIRST_ACK_WAIT_MS,
+    MembershipChange, OBSERVED_DELIVERIES_MAX, Outbox, PacingPing, Ping, ReaderEvent, SentItem,
+    SessionCounters, SessionTotals, SharedMessage, SharedOutbox, SocketTimes, TransmitStatus,
 };
 pub use permissions::StatePermission;
 pub use permissions::{

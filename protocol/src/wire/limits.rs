@@ -80,3 +80,8 @@ pub const PATTERN_ASTERISKS_MAX: usize = 5;
 
 /// The maximum size of the keys and values of a member's group state, in bytes.
 pub const GROUP_STATE_BYTES_MAX: usize = 1024;
+
+/// The most bases that one socket has for the deltas of `latest` messages. A slot's number is one byte.
+pub const DELTA_SLOTS_MAX: usize = 256;
+/// The largest total size of one socket's bases, in bytes.
+pub const DELTA_BASES_BYTES_MAX: usize = 4 << 20;

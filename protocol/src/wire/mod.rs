@@ -85,7 +85,7 @@ pub use names::{
 };
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
 pub use request_kind::RequestKind;
-pub use shared_body::{CompressedSizes, DeflatedBody, SharedBody, UnwrittenBytes};
+pub use shared_body::{CompressedSizes, DeflatedBody, DeltaBody, SharedBody, UnwrittenBytes};
 pub use stream::{StreamAction, StreamError, StreamLease, StreamOptions, StreamPart};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};
 pub use subscription::{Delivery, Outcome, Settle};

@@ -5,6 +5,7 @@
 //! schema's type for a published message, and the prefix wraps it in a `DownstreamMessage`.
 
 mod deflated;
+mod delta;
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -17,6 +18,7 @@ use super::limits::FRAME_PAYLOAD_BYTES_MAX;
 use super::{Opcode, SequenceId, write_frame_header};
 
 pub use deflated::{CompressedSizes, DeflatedBody};
+pub use delta::DeltaBody;
 
 /// A message encoded once for all receivers with the same encoding. Writing it for one receiver takes only a
 /// frame header, an optional sequence id and a copy. `Debug` shows the size, never the content.
@@ -227,28 +229,31 @@ impl SharedBody {
         self.write_prefix(sequence_id, self.prefix_bytes(sequence_id), &mut prefix);
         self.write_suffix(sequence_id, &mut suffix);
         let shared = self.bytes.slice(self.skipped_bytes(sequence_id)..);
-        let mut payload = UnwrittenBytes {
-            pieces: [prefix.freeze(), shared, suffix.freeze()].into(),
-        };
-        let mut pieces = VecDeque::new();
-        let mut opcode = self.opcode();
-        loop {
-            let remaining_bytes = payload.remaining();
-            let mut header = BytesMut::new();
-            let frame_bytes = remaining_bytes.min(FRAME_PAYLOAD_BYTES_MAX);
-            write_fragment_header(
-                opcode,
-                frame_bytes == remaining_bytes,
-                frame_bytes,
-                &mut header,
-            );
-            pieces.push_back(header.freeze());
-            payload.move_to(frame_bytes, &mut pieces);
-            if frame_bytes == remaining_bytes {
-                return pieces;
-            }
-            opcode = Opcode::Continuation;
+        let payload = [prefix.freeze(), shared, suffix.freeze()];
+        fragments(self.opcode(), payload.into())
+    }
+}
+
+/// Splits a message's `payload` into frames of at most `FRAME_PAYLOAD_BYTES_MAX`, without copying it.
+fn fragments(mut opcode: Opcode, payload: VecDeque<Bytes>) -> VecDeque<Bytes> {
+    let mut payload = UnwrittenBytes { pieces: payload };
+    let mut pieces = VecDeque::new();
+    loop {
+        let remaining_bytes = payload.remaining();
+        let mut header = BytesMut::new();
+        let frame_bytes = remaining_bytes.min(FRAME_PAYLOAD_BYTES_MAX);
+        write_fragment_header(
+            opcode,
+            frame_bytes == remaining_bytes,
+            frame_bytes,
+            &mut header,
+        );
+        pieces.push_back(header.freeze());
+        payload.move_to(frame_bytes, &mut pieces);
+        if frame_bytes == remaining_bytes {
+            return pieces;
         }
+        opcode = Opcode::Continuation;
     }
 }
 

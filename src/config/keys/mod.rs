@@ -664,6 +664,15 @@ config_tables! {
         /// Danger: Safari has had bugs in WebSocket compression, and we can't test with Safari.
         compression: bool = false, reloadable: true;
 
+        /// Sends each `latest` value to Oncewire's TypeScript client as its difference from the previous value
+        /// that the socket got. `oncewire dev` turns this on unless you set it. If you change this key, the new
+        /// value applies only to new sockets.
+        ///
+        /// Cost: the gateway and the client keep each socket's previous values in memory.
+        ///
+        /// Danger: the size of a delta can confirm an eavesdropper's guess about the previous value.
+        deltas: bool = false, reloadable: true;
+
         /// Which REST requests the gateway executes only once, even if your server retries them. The gateway
         /// recognizes a retry by its header `x-ms-client-request-id`, and returns the original response. The
         /// gateway recognizes retries with the header `Repeatability-Request-ID` even if this key is `off`.

@@ -38,7 +38,7 @@ pub(in crate::config) const TASKS: &[Task] = &[
     },
     Task {
         title: "Save traffic",
-        keys: &["compression"],
+        keys: &["compression", "deltas"],
     },
     Task {
         title: "Run behind a proxy",

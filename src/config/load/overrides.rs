@@ -134,7 +134,11 @@ impl Overrides {
     /// # Errors
     /// Fails if a variable can't be parsed.
     pub(super) fn apply(self, config: &mut Config, text: &str) -> Result<(), ConfigError> {
-        self.storage.defaults.apply(config, text);
+        let file: toml::Table = text.parse().unwrap_or_default();
+        self.storage.defaults.apply(config, &file);
+        if self.dev_mode.is_some() && !file.contains_key("deltas") {
+            config.deltas = true;
+        }
         self.variables.apply(config)?;
         replace(&mut config.listen, self.listen);
         replace(&mut config.admin_listen, self.admin_listen);
@@ -212,10 +216,8 @@ impl DefaultArgs {
         overrides
     }
 
-    /// Applies these defaults to `config`, except for the keys that the configuration file sets. `text` is
-    /// the contents of that file.
-    fn apply(self, config: &mut Config, text: &str) {
-        let file: toml::Table = text.parse().unwrap_or_default();
+    /// Applies these defaults to `config`, except for the keys that the configuration `file` sets.
+    fn apply(self, config: &mut Config, file: &toml::Table) {
         replace(&mut config.default_listen, self.default_listen);
         if !file.contains_key("tls_listen") {
             replace(&mut config.tls_listen, self.default_tls_listen);

@@ -8,6 +8,7 @@
 //! socket has no buffer.
 
 mod compression;
+mod deltas;
 mod end_report;
 mod faults;
 mod parser;

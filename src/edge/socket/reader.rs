@@ -416,7 +416,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// - A text or binary message is decoded into `batch`.
     /// - A ping makes the writer send a pong.
     /// - A pong is noted in `batch.pong` if it answers a ping that the hub sent to learn which acks the
-    ///   client has received. A pong for one of the writer's keep-alive pings goes to the link.
+    ///   client has received. A pong for one of the writer's keep-alive pings goes to the link, and any other to the
+    ///   outbox.
     /// - A close frame sets `batch.end`.
     #[inline(always)]
     fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
@@ -430,7 +431,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             Message::Ping(content) => return self.link.queue_pong(&content),
             Message::Pong(content) => {
                 self.link.transit().on_pong(&content);
-                if let Some(ping) = self.socket.attachment().receive_pong(&content) {
+                let now = self.socket.clock().now();
+                if let Some(ping) = self.socket.attachment().receive_pong(&content, now) {
                     batch.pong = Some(ping);
                 }
                 return;

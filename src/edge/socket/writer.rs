@@ -27,6 +27,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::CLOSE_TIMEOUT;
 use super::compression::run_deflations;
+use super::deltas::run_delta_tasks;
 use super::streams::Reset;
 use crate::edge::admission::SocketSlot;
 use crate::engine::{HubClock, Lane, QueuedSocket, WriteQueue};
@@ -209,6 +210,15 @@ impl<S: AsyncWrite + Reset + Unpin + Send + 'static> QueuedSocket for Writer<S> 
         }
         if !scratch.deflations.is_empty() {
             bytes += run_deflations(std::mem::take(&mut scratch.deflations), counters);
+        }
+        if scratch.delta_sizes.sent_bytes > 0 {
+            let sizes = std::mem::take(&mut scratch.delta_sizes);
+            let metrics = &counters.metrics;
+            metrics.delta_plain_bytes.inc_by(sizes.plain_bytes as u64);
+            metrics.delta_sent_bytes.inc_by(sizes.sent_bytes as u64);
+        }
+        if !scratch.delta_tasks.is_empty() {
+            bytes += run_delta_tasks(std::mem::take(&mut scratch.delta_tasks), counters);
         }
         SCRATCH.set(Some(scratch));
         bytes

@@ -278,6 +278,7 @@ impl Handshake {
             websocket_key,
             mut selection,
             kind,
+            takes_deltas,
         } = validated.inspect_err(|refusal| self.note_refused_user(&head, refusal))?;
         let on_upgrade = head
             .extensions
@@ -305,6 +306,9 @@ impl Handshake {
         };
         if let Outcome::Attached(client) = &outcome {
             self.negotiate_compression(&head, client);
+            if takes_deltas && self.config.hub(client.hub.as_str()).deltas {
+                client.socket.attachment().enable_deltas();
+            }
         }
         let subprotocol_name = selection.offered_name.as_deref();
         let response = switching_protocols(&websocket_key, subprotocol_name, self.compression);

@@ -36,6 +36,8 @@ pub(super) struct UpgradeRequest {
     pub selection: SubprotocolSelection,
     /// A new session or a resume.
     pub kind: UpgradeKind,
+    /// True if the client can read `latest` values as deltas.
+    pub takes_deltas: bool,
 }
 
 /// The subprotocol selected for a socket.
@@ -134,6 +136,7 @@ pub(super) async fn validate(
         websocket_key,
         selection,
         kind,
+        takes_deltas: query.takes_deltas,
     })
 }
 

@@ -7,7 +7,8 @@
 //!   waits until the connection is writable or the session asks to close the socket.
 //! * `LastFrames`: the same, but after a complete write it continues as for `Idle`.
 //! * `Idle`: flushes the connection, and waits until the outbox has more to send.
-//! * `NeedsDeflation`: the same, but it waits for the next message to be deflated, and may ask its caller to do that.
+//! * `NeedsDeflation` and `NeedsDelta`: the same, but it waits for that form of the next message, and may ask its caller
+//!   to compute it.
 //! * `Close`: sends the close frame, and waits for the client to close its side.
 //! * `Abort`: drops the connection, after echoing the client's close frame if it sent one.
 //!
@@ -25,7 +26,8 @@ use super::link::{GatewayCloseCause, Link, PeerClose};
 use crate::hub::Attachment;
 use crate::log::{CurrentTime, Time};
 use crate::session::{
-    AttachId, Deflation, SentItem, SharedOutbox, TransmitStatus, slow_transfer_ms,
+    AttachId, Deflation, DeltaSizes, DeltaTask, SentItem, SharedOutbox, TransmitStatus,
+    slow_transfer_ms,
 };
 use crate::wire::{CloseCode, CompressedSizes, UnwrittenBytes};
 
@@ -83,6 +85,10 @@ pub struct Scratch {
     pub compressed: CompressedSizes,
     /// The deflations that a writer has taken on. The caller must run them after each `poll`, outside its locks.
     pub deflations: Vec<Deflation>,
+    /// The total sizes of the deltas that writers have sent. The caller may reset them.
+    pub delta_sizes: DeltaSizes,
+    /// Like `deflations`, for deltas.
+    pub delta_tasks: Vec<DeltaTask>,
 }
 
 impl Default for Scratch {
@@ -101,6 +107,8 @@ impl Scratch {
             copied_bytes: 0,
             compressed: CompressedSizes::default(),
             deflations: Vec::new(),
+            delta_sizes: DeltaSizes::default(),
+            delta_tasks: Vec::new(),
         }
     }
 }
@@ -128,7 +136,7 @@ pub struct SocketWriter {
     /// The time until which the outbox withholds new messages, if it does. After a resume, it may wait for
     /// the client's first sequence ack. If that ack names an id that the log has not assigned, the log has
     /// lost history (R12). Sending new messages first could make the id look valid, and hide the loss.
-    /// While a close waits for acks, this is its deadline instead.
+    /// A `latest` message may also wait for a pong. While a close waits for acks, this is its deadline instead.
     timeout: Option<Time>,
 }
 
@@ -292,6 +300,7 @@ impl SocketWriter {
             TransmitStatus::Abort
             | TransmitStatus::Idle
             | TransmitStatus::NeedsDeflation
+            | TransmitStatus::NeedsDelta
             | TransmitStatus::Frames
             | TransmitStatus::LastFrames => self.detached_close_mode(),
         }
@@ -362,6 +371,8 @@ impl SocketWriter {
             write_bytes_max,
             compressed,
             deflations,
+            delta_sizes,
+            delta_tasks,
             ..
         } = scratch;
         if std::mem::take(&mut self.is_ping_due) {
@@ -382,12 +393,15 @@ impl SocketWriter {
         self.timeout = close_deadline.or_else(|| outbox.withheld_until());
         if status == TransmitStatus::NeedsDeflation {
             outbox.claim_deflations(context.waker(), deflations);
+        } else if status == TransmitStatus::NeedsDelta {
+            outbox.claim_deltas(now.get(), context.waker(), delta_tasks);
         }
         let has_compression = outbox.has_compression();
+        let has_values = outbox.has_taken_values();
         drop(outbox);
         match status {
             TransmitStatus::Frames | TransmitStatus::LastFrames => {}
-            TransmitStatus::Idle | TransmitStatus::NeedsDeflation => {
+            TransmitStatus::Idle | TransmitStatus::NeedsDeflation | TransmitStatus::NeedsDelta => {
                 return self.flush_before_idle(io, context);
             }
             TransmitStatus::Close(close) => {
@@ -405,6 +419,9 @@ impl SocketWriter {
             if has_compression {
                 add_compressed_sizes(sent, compressed);
             }
+            if has_values {
+                self.requeue(&[], delta_sizes);
+            }
             if self.is_ping_due {
                 return step;
             }
@@ -419,10 +436,15 @@ impl SocketWriter {
         if !partial.is_empty() {
             self.save_partial(&out[partial], started.last());
         }
-        if !unwritten.is_empty() {
-            self.outbox.lock().requeue(self.attach_id, unwritten);
+        if has_values || !unwritten.is_empty() {
+            self.requeue(unwritten, delta_sizes);
         }
         step
+    }
+
+    /// Returns the unwritten items to the outbox, and adds the sizes of the written deltas to `total`.
+    fn requeue(&self, unwritten: &[SentItem], total: &mut DeltaSizes) {
+        *total += self.outbox.lock().requeue(self.attach_id, unwritten);
     }
 
     /// Counts bytes that have been written, or that are saved in `partial`.
@@ -449,8 +471,11 @@ impl SocketWriter {
     /// `None` if the remainder consists of pings and pongs. A message body is shared rather than copied,
     /// because thousands of slow clients may be waiting on the same one.
     fn save_partial(&mut self, remainder: &[u8], item: Option<&SentItem>) {
-        let shared =
-            item.and_then(|item| self.outbox.lock().rest_of_message(item, remainder.len()));
+        let shared = item.and_then(|item| {
+            self.outbox
+                .lock()
+                .rest_of_message(self.attach_id, item, remainder.len())
+        });
         self.partial = shared.unwrap_or_else(|| Bytes::copy_from_slice(remainder).into());
     }
 

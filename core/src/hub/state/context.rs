@@ -357,8 +357,8 @@ impl Effects {
         };
         let mut skipped = 0;
         let socket_count = self.fill_outboxes(outboxes, |outbox| {
-            let (writer, is_skipped) = outbox.deliver_latest(message, publisher);
-            skipped += u64::from(is_skipped);
+            let (writer, count) = outbox.deliver_latest(message, publisher);
+            skipped += count;
             writer
         });
         self.stats.replaced += skipped;

@@ -374,10 +374,10 @@ impl Session {
             find,
         );
         outbox.restore_notices(stored.additions, stored.removals);
-        outbox.restore_latest(&stored.latest);
         let counts = stored.counts;
         let owed = counts.owed;
         outbox.restore_counts(&counts);
+        outbox.restore_latest(&stored.latest);
         outbox.charge_to(budget);
         if stored.end_reason.is_some() {
             outbox.free();

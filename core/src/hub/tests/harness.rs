@@ -608,7 +608,7 @@ impl World {
             sent_at: Time(numbers[1]),
         }
         .to_bytes();
-        if let Some(ping) = client.attachment.receive_pong(&payload) {
+        if let Some(ping) = client.attachment.receive_pong(&payload, self.now) {
             self.handle(Input::Pong(client.attachment.session, ping));
         }
     }

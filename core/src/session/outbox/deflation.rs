@@ -12,7 +12,7 @@ use super::deflated_bodies::DeflatedSlot;
 use super::{AttachId, Outbox, SharedMessage};
 use crate::wire::{Encoding, allocation_bytes};
 
-/// A writer also takes on the deflations of its following messages, so that it can write them together. It looks at
+/// A writer also takes on the deflations or deltas of its following messages, so that it can write them together. It looks at
 /// this many messages at most, and stops after this many bytes.
 const LOOK_AHEAD_MESSAGES_MAX: usize = 128;
 const LOOK_AHEAD_BYTES_MAX: usize = 64 * 1024;
@@ -74,8 +74,8 @@ impl Outbox {
     /// messages to `deflations`, which the caller must run.
     pub fn claim_deflations(&self, waker: &Waker, deflations: &mut Vec<Deflation>) {
         let encoding = self.subprotocol.encoding();
-        let cursor = self.socket.cursor;
-        let Some(next) = self.entries.get(cursor).and_then(|entry| entry.message) else {
+        let LookAhead { next, following } = self.look_ahead();
+        let Some(next) = next else {
             waker.wake_by_ref();
             return;
         };
@@ -85,17 +85,31 @@ impl Outbox {
             return;
         };
         deflations.push(first);
-        let mut bytes = next.content_bytes();
-        let end = self.entries.len().min(cursor + LOOK_AHEAD_MESSAGES_MAX);
-        for index in cursor + 1..end {
-            let Some(message) = self.entries.get(index).and_then(|entry| entry.message) else {
-                continue;
-            };
-            bytes += message.content_bytes();
-            if bytes > LOOK_AHEAD_BYTES_MAX {
-                break;
-            }
-            deflations.extend(Deflation::claim(message, encoding));
-        }
+        let whole = following.filter(|message| !(self.socket.has_deltas && message.is_latest()));
+        deflations.extend(whole.filter_map(|message| Deflation::claim(message, encoding)));
     }
+
+    /// Returns the messages that the socket is about to be sent: its spares if one is due, and otherwise its entries.
+    pub(super) fn look_ahead(&self) -> LookAhead<'_, impl Iterator<Item = &Arc<SharedMessage>>> {
+        let cursor = self.socket.cursor;
+        let end = self.entries.len().min(cursor + LOOK_AHEAD_MESSAGES_MAX);
+        let entries = (cursor..end).filter_map(|index| self.entries.get(index)?.message);
+        let spare_count = self.due_spare().map_or(0, |_| LOOK_AHEAD_MESSAGES_MAX);
+        let entry_count = LOOK_AHEAD_MESSAGES_MAX - spare_count;
+        let spares = self.spares().take(spare_count);
+        let mut messages = spares.chain(entries.take(entry_count));
+        let next = messages.next();
+        let mut bytes = next.map_or(0, |next| next.content_bytes());
+        let following = messages.take_while(move |message| {
+            bytes += message.content_bytes();
+            bytes <= LOOK_AHEAD_BYTES_MAX
+        });
+        LookAhead { next, following }
+    }
+}
+
+/// A socket's next message, and those that its writer may prepare together with that one.
+pub(super) struct LookAhead<'a, I> {
+    pub next: Option<&'a Arc<SharedMessage>>,
+    pub following: I,
 }

@@ -308,6 +308,13 @@ impl Entries {
             .flat_map(|run| (run.first_id..).zip(run.messages()))
     }
 
+    /// Iterates over the messages of the runs that begin after `id`. It visits no others.
+    pub fn newest_after(&self, id: SequenceId) -> impl Iterator<Item = &Arc<SharedMessage>> {
+        let runs = self.runs.iter().rev();
+        runs.take_while(move |run| run.first_id > id)
+            .flat_map(EntryRun::messages)
+    }
+
     /// Like `messages`, a run at a time. Each comes with its first id, and none is empty.
     pub fn runs(&self) -> impl Iterator<Item = (SequenceId, &[Arc<SharedMessage>])> {
         let runs = self.runs.iter().map(|run| (run.first_id, run.messages()));

@@ -9,52 +9,68 @@
 //!
 //! The replaced message leaves a hole, so that the places of the other entries stay valid for the socket's writer. A hole
 //! counts against no limit. Now and then a sweep joins neighbouring holes, which bounds their memory.
+//!
+//! The socket may still send a replaced message. See `values/turns.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 
+use super::values::{Key, Value};
 use super::{Outbox, SharedMessage};
 use crate::log::{LatestPublisher, StoredLatest};
-use crate::wire::{GroupName, Sender, SequenceId, allocation_bytes};
+use crate::wire::{SequenceId, allocation_bytes};
 
 /// A sweep is due after this many deliveries, plus one for every `VISITS_PER_DELIVERY` items that it will visit.
 const SWEEP_DELIVERIES_MIN: usize = 8;
 const VISITS_PER_DELIVERY: usize = 4;
-/// The approximate memory of an entry of `LatestIndex::ids`, in bytes. The group's name is shared with the message.
-const ID_BYTES: usize = 2 * size_of::<(LatestPublisher, GroupName, SequenceId)>();
+/// The approximate memory of an entry of `LatestIndex::places`, in bytes. The group's name is shared with the message.
+const PLACE_BYTES: usize = 2 * size_of::<(Key, Place)>();
 
 /// The messages of an outbox that can be replaced.
 #[derive(Debug, Default)]
 pub(super) struct LatestIndex {
-    /// The id of each publisher's last `latest` message to each group. The message may have left the outbox.
-    ids: BTreeMap<(LatestPublisher, GroupName), SequenceId>,
+    /// Each publisher's last `latest` message to each group. The message may have left the outbox.
+    places: BTreeMap<Key, Place>,
     deliveries_since_sweep: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    id: SequenceId,
+    /// The delivery number.
+    number: u64,
 }
 
 impl Outbox {
     /// Like [`Outbox::deliver`], and drops the earlier `latest` message of `publisher` to the same group. Also returns
-    /// true if this gateway's client will never get that message.
+    /// how many messages this gateway's client misses by that.
     pub fn deliver_latest(
         &mut self,
         message: &Arc<SharedMessage>,
         publisher: LatestPublisher,
-    ) -> (Option<Waker>, bool) {
+    ) -> (Option<Waker>, u64) {
         let writer = self.deliver(message);
         if self.is_freed {
-            return (writer, false);
+            return (writer, 0);
         }
-        let earlier = self.index_latest(publisher, message, self.ids.last());
-        let is_skipped = earlier.is_some_and(|id| self.replace(id));
+        let place = Place {
+            id: self.ids.last(),
+            number: self.delivery_count - 1,
+        };
+        let earlier = self.index_latest(publisher, message, place);
+        let skipped = earlier.map_or(0, |place| self.replace(place));
         self.sweep_if_due();
         self.update_charge();
-        (writer, is_skipped)
+        (writer, skipped)
     }
 
     /// Returns the waiting messages that can be replaced, oldest first, for a checkpoint.
     pub fn latest_messages(&self) -> Vec<StoredLatest> {
         let mut stored = Vec::new();
-        for (&(publisher, _), &id) in self.latest.iter().flat_map(|index| &index.ids) {
+        for (&(publisher, _), &Place { id, .. }) in
+            self.latest.iter().flat_map(|index| &index.places)
+        {
             if self.entries.single(id).is_some() {
                 stored.push(StoredLatest { id, publisher });
             }
@@ -63,11 +79,16 @@ impl Outbox {
         stored
     }
 
-    /// Marks the restored messages that can be replaced. Call it after [`Outbox::restore`].
+    /// Marks the restored messages that can be replaced, given oldest first. Call it after [`Outbox::restore_counts`].
     pub fn restore_latest(&mut self, stored: &[StoredLatest]) {
+        let mut index = 0;
         for &StoredLatest { id, publisher } in stored {
+            while self.entries.get(index).is_some_and(|entry| entry.id < id) {
+                index += 1;
+            }
             if let Some(message) = self.entries.single(id).cloned() {
-                self.index_latest(publisher, &message, id);
+                let number = self.base_number() + index as u64;
+                self.index_latest(publisher, &message, Place { id, number });
             }
         }
     }
@@ -76,35 +97,43 @@ impl Outbox {
     #[inline]
     pub(super) fn latest_bytes(&self) -> usize {
         self.latest.as_ref().map_or(0, |index| {
-            allocation_bytes(size_of::<LatestIndex>()) + index.ids.len() * ID_BYTES
+            allocation_bytes(size_of::<LatestIndex>()) + index.places.len() * PLACE_BYTES
         })
     }
 
-    /// Notes that `message` has the id `id` and can be replaced. Returns the id of the message that it replaces.
+    /// Notes that `message` is at `place` and can be replaced. Returns the place of the message that it replaces.
     fn index_latest(
         &mut self,
         publisher: LatestPublisher,
         message: &SharedMessage,
-        id: SequenceId,
-    ) -> Option<SequenceId> {
-        let Sender::Group { group, .. } = &message.message().sender else {
-            return None;
-        };
-        let index = self.latest.get_or_insert_default();
-        index.ids.insert((publisher, group.clone()), id)
+        place: Place,
+    ) -> Option<Place> {
+        message.mark_latest(publisher);
+        let key = message.latest_key()?;
+        self.latest
+            .get_or_insert_default()
+            .places
+            .insert(key, place)
     }
 
-    /// Drops the message `id`, if it is still here. Returns true if it was waiting for this gateway to send it.
-    fn replace(&mut self, id: SequenceId) -> bool {
-        let next = self.entries.get(self.socket.cursor);
-        let is_unsent = !self.is_remote && next.is_some_and(|next| next.id <= id);
+    /// Drops the message at `place`, if it is still here. Returns how many messages this gateway's client misses by that.
+    fn replace(&mut self, Place { id, number }: Place) -> u64 {
         let Some(message) = self.entries.make_hole(id) else {
-            return false;
+            return 0;
         };
         // The holder may have had an ack that the other gateways have not read. Both must count the same.
         self.departures.removed += 1;
         self.on_removed(1, message.content_bytes());
-        is_unsent
+        let is_unsent = !self.is_remote && number >= self.cursor_number();
+        if is_unsent && let Some(key) = message.latest_key() {
+            return self.offer_spare(Value {
+                key,
+                id,
+                number,
+                message,
+            });
+        }
+        0
     }
 
     fn sweep_if_due(&mut self) {
@@ -112,13 +141,13 @@ impl Outbox {
             return;
         };
         index.deliveries_since_sweep += 1;
-        let visits = self.entries.run_count() + index.ids.len();
+        let visits = self.entries.run_count() + index.places.len();
         if index.deliveries_since_sweep < SWEEP_DELIVERIES_MIN + visits / VISITS_PER_DELIVERY {
             return;
         }
         index.deliveries_since_sweep = 0;
         self.entries.join_holes();
         let first_id = self.entries.first_id().unwrap_or(SequenceId::MAX);
-        index.ids.retain(|_, id| *id >= first_id);
+        index.places.retain(|_, place| place.id >= first_id);
     }
 }

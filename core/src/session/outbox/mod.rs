@@ -37,7 +37,8 @@
 //!   (R14).
 //! * A session without a reliable subprotocol gets no redelivery. Its outbox frees each message once it is written.
 //! * A reliable session's outbox skips a message whose time to live has run out.
-//! * A `latest` message replaces an earlier one, whose sequence id is then skipped. See `latest.rs`.
+//! * A `latest` message replaces an earlier one, whose sequence id is then skipped. See `latest.rs`. Such
+//!   messages also wait for a slow link, and may be sent as deltas. See `values`.
 //! * Sequence ids sometimes jump, to prompt a sequence ack (R2).
 //! * The log may have been rolled back, for example to a disk snapshot (R12). So after a restart, or a move to another
 //!   gateway, the outbox runs the resume check. The check rejects a sequence ack whose id the client can't have
@@ -56,12 +57,14 @@ mod replies;
 mod resume_check;
 mod sequence_ids;
 mod shared_message;
+mod shared_work;
 mod socket;
 mod state_acks;
 #[cfg(test)]
 mod tests;
 mod totals;
 mod transmit;
+mod values;
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -91,6 +94,7 @@ pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, SharedMessa
 pub use socket::{AttachId, CloseRequest, SocketTimes};
 pub use totals::{ClientState, SessionCounters, SessionTotals};
 pub use transmit::{ReaderEvent, SentItem, TransmitStatus};
+pub use values::{DeltaSizes, DeltaTask, PacingPing};
 
 /// An outbox shared by a hub and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
@@ -159,9 +163,9 @@ pub struct Outbox {
     /// Counts the messages that have left the outbox, for the delivery audit.
     departures: Departures,
     /// The number of requests that have been read but not resolved.
-    requests: usize,
+    requests: u32,
     /// The total size of the unresolved requests on the wire, in bytes.
-    request_bytes: usize,
+    request_bytes: u32,
     /// The id of the newest socket, even if it is no longer attached.
     attach_id: AttachId,
     /// The outbox's own memory, as counted against the memory budget.
@@ -272,12 +276,15 @@ impl Outbox {
     /// left out, because each `SharedMessage` counts its own.
     fn update_charge(&mut self) {
         self.charge
-            .set(self.overhead_bytes() + self.socket.replies.bytes() + self.request_bytes);
+            .set(self.overhead_bytes() + self.socket.replies.bytes() + self.request_bytes as usize);
     }
 
-    /// Returns the memory of the entry buffer and the kept notices, and the fixed cost of pending requests, in bytes.
+    /// Returns the memory of the entry buffer, the kept notices and the socket's state for values, and the fixed cost of pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
-        self.entry_bytes() + self.notice_bytes() + self.requests * REQUEST_BYTES
+        self.entry_bytes()
+            + self.notice_bytes()
+            + self.values_bytes()
+            + self.pending_requests() * REQUEST_BYTES
     }
 
     /// Returns the memory of the entry buffer and its index, in bytes.
@@ -489,7 +496,9 @@ impl Outbox {
         } else {
             1
         };
-        for (message, holders) in self.entries.held_messages() {
+        let of_socket = self.spares().chain(self.bases());
+        let of_socket = of_socket.map(|message| (message, message.holder_count(None)));
+        for (message, holders) in self.entries.held_messages().chain(of_socket) {
             let bytes = (message.message_bytes() + message.encoded_bytes()).div_ceil(holders);
             usage += Usage {
                 bytes,
@@ -508,6 +517,7 @@ impl Outbox {
     /// Treats the queued messages that `is_skipped` selects as expired. It is called once for each, oldest first.
     pub fn skip(&mut self, is_skipped: impl FnMut(&SharedMessage) -> bool) {
         self.count_walk();
+        self.drop_spares();
         let content_bytes = self.entries.skip(is_skipped);
         self.on_removed(0, content_bytes);
         self.update_charge();
@@ -518,6 +528,7 @@ impl Outbox {
         self.is_freed = true;
         self.notices = None;
         self.latest = None;
+        self.drop_spares();
         self.entries = Entries::default();
         let discarded = self.message_count();
         self.departures.discarded += discarded as u64;

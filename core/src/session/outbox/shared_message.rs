@@ -4,7 +4,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 
 use super::deflated_bodies::{DeflatedBodies, DeflatedSlot};
-use crate::log::{CurrentTime, HistoryMessage, MessageCheckpoint, MessageRef, Time};
+use super::values::{Deltas, Key};
+use crate::log::{
+    CurrentTime, HistoryMessage, LatestPublisher, MessageCheckpoint, MessageRef, Time,
+};
 use crate::session::MemoryBudget;
 use crate::wire::{
     DeflatedBody, Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message,
@@ -26,9 +29,18 @@ pub struct SharedMessage {
     raw: OnceLock<SharedBody>,
     /// Set once a socket with compression needs a deflated body.
     deflated: OnceLock<Box<DeflatedBodies>>,
+    /// Set once an outbox has it as a `latest` message.
+    latest: OnceLock<Box<Latest>>,
     /// The first burst that the message was part of, if any.
     burst: OnceLock<Weak<Burst>>,
     budget: Arc<MemoryBudget>,
+}
+
+/// What only a `latest` message has.
+#[derive(Debug)]
+struct Latest {
+    publisher: LatestPublisher,
+    deltas: Deltas,
 }
 
 impl SharedMessage {
@@ -49,6 +61,7 @@ impl SharedMessage {
             protobuf: OnceLock::new(),
             raw: OnceLock::new(),
             deflated: OnceLock::new(),
+            latest: OnceLock::new(),
             burst: OnceLock::new(),
             budget: Arc::clone(budget),
         });
@@ -84,6 +97,34 @@ impl SharedMessage {
         let messages = &burst.messages;
         let index = messages.binary_search_by_key(&self.message_ref, |message| message.message_ref);
         Some((burst, index.ok()?))
+    }
+
+    /// Makes this a `latest` message of `publisher`.
+    pub(super) fn mark_latest(&self, publisher: LatestPublisher) {
+        self.latest.get_or_init(|| {
+            self.charge(allocation_bytes(size_of::<Latest>()));
+            let deltas = Deltas::default();
+            Box::new(Latest { publisher, deltas })
+        });
+    }
+
+    pub(super) fn is_latest(&self) -> bool {
+        self.latest.get().is_some()
+    }
+
+    /// Returns the publisher and the group of a `latest` message.
+    #[inline]
+    pub(super) fn latest_key(&self) -> Option<Key> {
+        let publisher = self.latest.get()?.publisher;
+        match &self.message.sender {
+            Sender::Group { group, .. } => Some((publisher, group.clone())),
+            Sender::Server => None,
+        }
+    }
+
+    /// Returns the deltas of a `latest` message.
+    pub(super) fn deltas(&self) -> Option<&Deltas> {
+        Some(&self.latest.get()?.deltas)
     }
 
     /// Returns the message's location in the log.
@@ -169,7 +210,7 @@ impl SharedMessage {
         self.message_bytes
     }
 
-    /// Returns the approximate memory of the encodings created so far, plain and deflated, in bytes.
+    /// Returns the approximate memory of the encodings created so far, also deflated ones and deltas, in bytes.
     pub fn encoded_bytes(&self) -> usize {
         let encodings = [
             (Encoding::Json, &self.json),
@@ -180,7 +221,10 @@ impl SharedMessage {
             .into_iter()
             .filter_map(|(encoding, cell)| Some(extra_bytes(encoding, cell.get()?)));
         let deflated = self.deflated.get();
-        sizes.sum::<usize>() + deflated.map_or(0, |bodies| bodies.memory_bytes())
+        let latest_bytes = self.deltas().map_or(0, |deltas| {
+            allocation_bytes(size_of::<Latest>()) + deltas.memory_bytes()
+        });
+        sizes.sum::<usize>() + deflated.map_or(0, |bodies| bodies.memory_bytes()) + latest_bytes
     }
 }
 

@@ -4,6 +4,7 @@
 use std::task::Waker;
 
 use super::replies::{Replies, ReplyContent, ReplyPlace};
+use super::values::Values;
 use super::{Outbox, Ping};
 use crate::log::{CurrentTime, Time};
 use crate::session::RequestLimits;
@@ -84,13 +85,17 @@ pub(super) struct Socket {
     pub is_attached: bool,
     /// True if this socket has negotiated `permessage-deflate`.
     pub has_compression: bool,
+    /// True if this socket is sent `latest` messages as deltas.
+    pub has_deltas: bool,
     pub stage: Stage,
     /// True while the client is late with its answer to a keepalive ping.
     is_silent: bool,
     /// The number of pings queued by `ping` on this socket that have not been answered.
-    unanswered_pings: u32,
+    unanswered_pings: u16,
     /// Index of the next entry to transmit.
     pub cursor: usize,
+    /// Set once the socket has met a `latest` message.
+    pub values: Option<Box<Values>>,
     pub replies: Replies,
     /// Set once the attached socket is to be closed. Boxed, to keep an idle outbox small.
     pub closing: Option<Box<CloseRequest>>,
@@ -114,9 +119,12 @@ pub(super) struct PackedRequestLimits {
     pub reply_bytes_max: u32,
 }
 
+fn pack(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
 impl From<RequestLimits> for PackedRequestLimits {
     fn from(limits: RequestLimits) -> Self {
-        let pack = |limit| u32::try_from(limit).unwrap_or(u32::MAX);
         Self {
             requests_max: pack(limits.requests_max),
             request_bytes_max: pack(limits.request_bytes_max),
@@ -428,16 +436,16 @@ impl Outbox {
     /// Counts requests as pending when the socket passes them to the hub. `bytes` is their total size on
     /// the wire.
     pub fn add_requests(&mut self, requests: usize, bytes: usize) {
-        self.requests += requests;
-        self.request_bytes += bytes;
+        self.requests = self.requests.saturating_add(pack(requests));
+        self.request_bytes = self.request_bytes.saturating_add(pack(bytes));
         self.update_charge();
     }
 
     /// Subtracts resolved requests from the number and size of the pending requests, and wakes the reader if
     /// it may continue.
     pub fn resolve_requests(&mut self, requests: usize, bytes: usize) {
-        self.requests = self.requests.saturating_sub(requests);
-        self.request_bytes = self.request_bytes.saturating_sub(bytes);
+        self.requests = self.requests.saturating_sub(pack(requests));
+        self.request_bytes = self.request_bytes.saturating_sub(pack(bytes));
         self.update_charge();
         self.wake_reader();
     }
@@ -445,12 +453,12 @@ impl Outbox {
     /// Sets the number and size of the pending requests to 0. Call it after all of the session's requests
     /// have been dropped.
     pub fn reset_requests(&mut self) {
-        self.resolve_requests(self.requests, self.request_bytes);
+        self.resolve_requests(usize::MAX, usize::MAX);
     }
 
     /// Returns the number of requests that have been read but not resolved.
     pub fn pending_requests(&self) -> usize {
-        self.requests
+        self.requests as usize
     }
 
     /// Returns true if this socket may continue reading. At a limit on pending requests or replies, returns
@@ -460,6 +468,7 @@ impl Outbox {
         let is_current = self.is_current(attach_id);
         if is_current && !self.is_within_request_limits() {
             self.socket.reader_waker = Some(waker.clone());
+            self.wake_paced_writer();
             return false;
         }
         is_current
@@ -468,8 +477,8 @@ impl Outbox {
     /// Returns true if the pending requests and replies are below their limits, so that the socket may be
     /// read.
     pub fn is_within_request_limits(&self) -> bool {
-        self.requests < self.request_limits.requests_max as usize
-            && self.request_bytes < self.request_limits.request_bytes_max as usize
+        self.requests < self.request_limits.requests_max
+            && self.request_bytes < self.request_limits.request_bytes_max
             && self.socket.replies.bytes() < self.request_limits.reply_bytes_max as usize
     }
 

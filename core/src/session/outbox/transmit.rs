@@ -7,12 +7,13 @@
 //! transmit.
 
 use std::sync::Arc;
-use std::task::{Poll, Waker, ready};
+use std::task::{Poll, Waker};
 
 use bytes::BytesMut;
 
 use super::replies::ReplyContent;
-use super::{AttachId, CloseRequest, Outbox, SharedMessage};
+use super::values::{Format, Value};
+use super::{AttachId, CloseRequest, DeltaSizes, Outbox, SharedMessage};
 use crate::log::{CurrentTime, Time};
 use crate::wire::{
     Close, CompressedSizes, Downstream, Encoding, GroupName, Opcode, SequenceId, UnwrittenBytes,
@@ -33,6 +34,8 @@ pub enum TransmitStatus {
     Idle,
     /// Nothing to write, because the next message has yet to be deflated. Call [`Outbox::claim_deflations`].
     NeedsDeflation,
+    /// Nothing to write, because the next message's delta has yet to be computed. Call [`Outbox::claim_deltas`].
+    NeedsDelta,
     /// Send this close frame and stop.
     Close(Close),
     /// Drop the socket without a close frame.
@@ -63,6 +66,29 @@ pub(super) enum Item {
     Reply,
     /// A message, with its delivery number.
     Delivery(u64),
+    /// The same for a `latest` message, which may be a spare.
+    Value(u64),
+    PacingPing,
+}
+
+impl Item {
+    /// Returns the delivery number of a message.
+    fn number(self) -> Option<u64> {
+        match self {
+            Self::Delivery(number) | Self::Value(number) => Some(number),
+            Self::Reply | Self::PacingPing => None,
+        }
+    }
+}
+
+/// What the next message waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// There is none yet.
+    Delivery,
+    Deflation,
+    Delta,
+    Pong,
 }
 
 impl Outbox {
@@ -96,10 +122,13 @@ impl Outbox {
             Some(CloseRequest::AfterAcks { .. }) => true,
             Some(CloseRequest::AfterFlush(_)) | None => false,
         };
+        if self.has_taken_values() {
+            self.settle_values(0);
+        }
         self.drop_written();
-        let mut needs_deflation = false;
+        let mut wait = Wait::Delivery;
         while out.len() < budget_bytes {
-            let number = self.cursor_number();
+            let number = self.next_number();
             let passed = if skips_messages { u64::MAX } else { number };
             if let Some(reply) = self.socket.replies.next_due(passed) {
                 match reply {
@@ -128,47 +157,29 @@ impl Outbox {
             if self.resume_check.is_some() && self.should_withhold_next(now.get()) {
                 break;
             }
-            let Some(entry) = self.entries.get(self.socket.cursor) else {
-                break;
+            let result = if number < self.cursor_number() {
+                self.transmit_spare(now.get(), out, sent)
+            } else {
+                self.transmit_entry(number, now, out, sent)
             };
-            let is_reliable = self.subprotocol.is_reliable();
-            let encoding = self.subprotocol.encoding();
-            match entry.message {
-                None => self.socket.cursor = self.entries.end_of_run(self.socket.cursor) - 1,
-                Some(message) if is_reliable && message.is_expired(now) => {
-                    let content_bytes = message.content_bytes();
-                    self.ack_floor_tracker.on_expired(content_bytes);
-                    self.entries.expire(self.socket.cursor);
-                    self.on_removed(0, content_bytes);
-                }
-                // A raw client could not tell a stream's terminal message from an empty part.
-                Some(message) if encoding == Encoding::Raw && message.is_stream_end() => {}
-                Some(message) => {
-                    let id = is_reliable.then_some(entry.id);
-                    let Poll::Ready(compressed) = self.write_message(message, id, out) else {
-                        needs_deflation = true;
-                        break;
-                    };
-                    sent.push(SentItem {
-                        end: out.len(),
-                        compressed,
-                        item: Item::Delivery(number),
-                    });
-                }
+            if let Err(reason) = result {
+                wait = reason;
+                break;
             }
-            self.socket.cursor += 1;
         }
         if self.observers.is_some() {
             self.notify_transmitted(|number| {
-                sent.iter().any(|sent| sent.item == Item::Delivery(number))
+                sent.iter().any(|sent| sent.item.number() == Some(number))
             });
         }
-        let is_last = self.socket.cursor == self.entries.len() && self.can_idle_after_write();
+        let is_last = !self.has_unsent() && self.can_idle_after_write();
         if !out.is_empty() && !is_last {
             return TransmitStatus::Frames;
         }
-        if needs_deflation {
-            return TransmitStatus::NeedsDeflation;
+        match wait {
+            Wait::Deflation => return TransmitStatus::NeedsDeflation,
+            Wait::Delta => return TransmitStatus::NeedsDelta,
+            Wait::Delivery | Wait::Pong => {}
         }
         if self.socket.cursor > 0 && !self.subprotocol.is_reliable() {
             // An unreliable session gets here only if `out` is empty. So the messages before the cursor are
@@ -192,6 +203,64 @@ impl Outbox {
         }
     }
 
+    /// Appends the message at the cursor, whose delivery number is `number`, or skips it. Advances the cursor.
+    #[inline(always)]
+    fn transmit_entry(
+        &mut self,
+        number: u64,
+        now: impl CurrentTime,
+        out: &mut BytesMut,
+        sent: &mut Vec<SentItem>,
+    ) -> Result<(), Wait> {
+        let entry = self.entries.get(self.socket.cursor).ok_or(Wait::Delivery)?;
+        let format = self.format();
+        match entry.message {
+            None => self.socket.cursor = self.entries.end_of_run(self.socket.cursor) - 1,
+            Some(message) if format.is_reliable && message.is_expired(now) => {
+                let content_bytes = message.content_bytes();
+                self.ack_floor_tracker.on_expired(content_bytes);
+                self.entries.expire(self.socket.cursor);
+                self.on_removed(0, content_bytes);
+            }
+            // A raw client could not tell a stream's terminal message from an empty part.
+            Some(message) if format.encoding == Encoding::Raw && message.is_stream_end() => {}
+            Some(message) if let Some(key) = message.latest_key() => {
+                let value = Value {
+                    key,
+                    id: entry.id,
+                    number,
+                    message: Arc::clone(message),
+                };
+                self.transmit_value(value, now.get(), out, sent)?;
+            }
+            Some(message) => {
+                let compressed = write_message(message, entry.id, format, out)?;
+                sent.push(SentItem {
+                    end: out.len(),
+                    compressed,
+                    item: Item::Delivery(number),
+                });
+            }
+        }
+        self.socket.cursor += 1;
+        Ok(())
+    }
+
+    /// Appends the spare that is due, or drops it if it has expired.
+    fn transmit_spare(
+        &mut self,
+        now: Time,
+        out: &mut BytesMut,
+        sent: &mut Vec<SentItem>,
+    ) -> Result<(), Wait> {
+        let spare = self.due_spare().ok_or(Wait::Delivery)?.clone();
+        if self.subprotocol.is_reliable() && spare.message.is_expired(now) {
+            self.take_spare(spare.number);
+            return Ok(());
+        }
+        self.transmit_value(spare, now, out, sent)
+    }
+
     /// Returns the close frame that is due once nothing is left to write, if any.
     #[inline(always)]
     fn close_after_flush(&self) -> Option<Close> {
@@ -208,22 +277,14 @@ impl Outbox {
         }
     }
 
-    /// Appends a message in the form that the attached socket takes. Returns `Pending` if it has yet to be deflated.
     #[inline(always)]
-    fn write_message(
-        &self,
-        message: &SharedMessage,
-        id: Option<SequenceId>,
-        out: &mut BytesMut,
-    ) -> Poll<CompressedSizes> {
-        let encoding = self.subprotocol.encoding();
-        if self.socket.has_compression
-            && let Some(deflated) = ready!(message.deflated_body(encoding))
-        {
-            return Poll::Ready(deflated.write_message(id, out));
+    pub(super) fn format(&self) -> Format {
+        Format {
+            encoding: self.subprotocol.encoding(),
+            is_reliable: self.subprotocol.is_reliable(),
+            has_compression: self.socket.has_compression,
+            has_deltas: self.socket.has_deltas,
         }
-        message.body(encoding).write_message(id, out);
-        Poll::Ready(CompressedSizes::default())
     }
 
     /// Removes and returns an unreliable session's next message or removal, for a writer that does not send frames. Other
@@ -238,9 +299,14 @@ impl Outbox {
             self.drop_written();
             return Poll::Ready(Some(ReaderEvent::Removed(groups)));
         }
+        if let Some(spare) = self.due_spare().cloned() {
+            self.take_spare(spare.number);
+            return Poll::Ready(Some(ReaderEvent::Message(spare.message)));
+        }
         let message = self.entries.get(0).and_then(|entry| entry.message.cloned());
-        if message.is_some() {
+        if let Some(message) = &message {
             self.socket.cursor = 1;
+            self.end_turn(message);
         }
         if self.observers.is_some() {
             let sent = message.is_some().then(|| self.base_number());
@@ -256,7 +322,7 @@ impl Outbox {
 
     /// Passes the replies that precede the next message, up to the first removal. Returns that removal's groups.
     fn take_due_removal(&mut self) -> Option<Vec<GroupName>> {
-        while let Some(reply) = self.socket.replies.next_due(self.cursor_number()) {
+        while let Some(reply) = self.socket.replies.next_due(self.next_number()) {
             let groups = match reply {
                 ReplyContent::Message(Downstream::Removed { groups, .. }) => Some(groups.clone()),
                 _ => None,
@@ -269,33 +335,39 @@ impl Outbox {
         None
     }
 
-    /// Returns the time until which messages wait for the client's first sequence ack, if any do. The writer
-    /// must call [`Outbox::transmit`] then, even if it is not woken.
+    /// Returns the time until which messages wait for the client's first sequence ack or for a pong, if any do. The
+    /// writer must call [`Outbox::transmit`] then, even if it is not woken.
+    #[inline]
     pub fn withheld_until(&self) -> Option<Time> {
-        let check = self.resume_check.as_ref()?;
-        if self.socket.cursor >= self.entries.len() {
+        if !self.has_unsent() {
             return None;
         }
-        check.deadline()
+        let checked_until = self
+            .resume_check
+            .as_ref()
+            .and_then(|check| check.deadline());
+        checked_until.or(self.paced_until())
     }
 
     /// Returns true if the resume check makes the next message wait for the client's first sequence ack. The
     /// wait ends early if the outbox is half full, or must be flushed before a close. An expired message
     /// never waits. Any other message that need not wait is recorded in the check as sent.
     fn should_withhold_next(&mut self, now: Time) -> bool {
-        let Some(check) = &mut self.resume_check else {
-            return false;
+        let next = match self.due_spare() {
+            Some(spare) => Some((spare.id, &spare.message)),
+            None => {
+                let entry = self.entries.get(self.socket.cursor);
+                entry.and_then(|entry| Some((entry.id, entry.message?)))
+            }
         };
-        let Some(entry) = self.entries.get(self.socket.cursor) else {
+        let Some((id, _)) = next.filter(|(_, message)| !message.is_expired(now)) else {
             return false;
         };
         let is_urgent = self.socket.closing.is_some()
             || self.message_count as usize > self.limits.messages_max / 2
             || self.content_bytes > self.limits.bytes_max / 2;
-        let is_sendable = entry
-            .message
-            .is_some_and(|message| !message.is_expired(now));
-        is_sendable && !check.try_send(now, entry.id, is_urgent)
+        let check = self.resume_check.as_mut();
+        check.is_some_and(|check| !check.try_send(now, id, is_urgent))
     }
 
     /// Returns true if the write in progress should be abandoned, because the socket must close now or is no
@@ -312,20 +384,36 @@ impl Outbox {
         should_abort
     }
 
-    /// Returns the last `remaining_bytes` bytes of a message from the last transmission, without copying its
-    /// shared body. Returns `None` for a reply, or for a message that the outbox no longer holds.
+    /// Returns the last `remaining_bytes` bytes of a message from the last transmission to the socket `attach_id`, without
+    /// copying its shared body. Returns `None` for a reply, or for a message that the outbox no longer holds.
     pub fn rest_of_message(
         &self,
+        attach_id: AttachId,
         sent: &SentItem,
         remaining_bytes: usize,
     ) -> Option<UnwrittenBytes> {
-        let Item::Delivery(number) = sent.item else {
-            return None;
-        };
-        let index = number.checked_sub(self.base_number())?;
-        let entry = self.entries.get(index as usize)?;
-        let id = self.subprotocol.is_reliable().then_some(entry.id);
-        let message = entry.message?;
+        match sent.item {
+            Item::Delivery(number) => {
+                let index = number.checked_sub(self.base_number())?;
+                let entry = self.entries.get(index as usize)?;
+                self.rest_of_whole(entry.message?, entry.id, sent, remaining_bytes)
+            }
+            Item::Value(number) if self.is_current(attach_id) => {
+                self.rest_of_value(number, sent, remaining_bytes)
+            }
+            Item::Value(_) | Item::Reply | Item::PacingPing => None,
+        }
+    }
+
+    /// The same for `message`, which was not sent as a delta.
+    pub(super) fn rest_of_whole(
+        &self,
+        message: &SharedMessage,
+        id: SequenceId,
+        sent: &SentItem,
+        remaining_bytes: usize,
+    ) -> Option<UnwrittenBytes> {
+        let id = self.subprotocol.is_reliable().then_some(id);
         let encoding = self.subprotocol.encoding();
         // The item decides, because the socket that is attached now may be a newer one.
         if sent.compressed.is_empty() {
@@ -339,25 +427,37 @@ impl Outbox {
     }
 
     /// Requeues `unwritten`, the items of the last transmission of which no byte was written. The writer must
-    /// finish a partly written item itself.
-    pub fn requeue(&mut self, attach_id: AttachId, unwritten: &[SentItem]) {
+    /// finish a partly written item itself. Returns the sizes of the deltas that were not requeued.
+    pub fn requeue(&mut self, attach_id: AttachId, unwritten: &[SentItem]) -> DeltaSizes {
         if !self.is_current(attach_id) {
-            return;
+            return DeltaSizes::default();
         }
         let replies = unwritten
             .iter()
             .filter(|sent| sent.item == Item::Reply)
             .count();
         self.socket.replies.mark_unsent(replies);
-        let first = unwritten.iter().find_map(|sent| match sent.item {
-            Item::Delivery(number) => Some(number),
-            Item::Reply => None,
-        });
-        if let Some(number) = first {
+        if let Some(number) = unwritten.iter().find_map(|sent| sent.item.number()) {
             // Saturate, because the message may have left the outbox: a client that received it on an earlier
             // socket can acknowledge it at any time.
             self.socket.cursor = number.saturating_sub(self.base_number()) as usize;
         }
+        let is_of_values =
+            |sent: &&SentItem| matches!(sent.item, Item::Value(_) | Item::PacingPing);
+        self.settle_values(unwritten.iter().filter(is_of_values).count())
+    }
+
+    /// Returns true if an entry or a spare has yet to be transmitted.
+    #[inline]
+    pub(super) fn has_unsent(&self) -> bool {
+        self.next_number() < self.delivery_count
+    }
+
+    /// Returns the delivery number of the next spare or entry to transmit.
+    #[inline]
+    fn next_number(&self) -> u64 {
+        self.due_spare()
+            .map_or(self.cursor_number(), |spare| spare.number)
     }
 
     /// Returns true if the writer need not call `transmit` again after the write: there are no replies to
@@ -411,7 +511,27 @@ impl Outbox {
     }
 }
 
-fn write_ping(payload: &[u8], out: &mut BytesMut) {
+/// Appends a whole message, deflated if the socket takes that.
+#[inline(always)]
+pub(super) fn write_message(
+    message: &SharedMessage,
+    id: SequenceId,
+    format: Format,
+    out: &mut BytesMut,
+) -> Result<CompressedSizes, Wait> {
+    let id = format.is_reliable.then_some(id);
+    if format.has_compression {
+        match message.deflated_body(format.encoding) {
+            Poll::Pending => return Err(Wait::Deflation),
+            Poll::Ready(Some(deflated)) => return Ok(deflated.write_message(id, out)),
+            Poll::Ready(None) => {}
+        }
+    }
+    message.body(format.encoding).write_message(id, out);
+    Ok(CompressedSizes::default())
+}
+
+pub(super) fn write_ping(payload: &[u8], out: &mut BytesMut) {
     write_frame_header(Opcode::Ping, payload.len(), out);
     out.extend_from_slice(payload);
 }

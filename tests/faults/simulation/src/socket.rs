@@ -317,8 +317,11 @@ impl World {
 
     pub(crate) fn run_reader(&mut self, conn: u64) {
         let most = self.random.pick(&[1, 100, 5_000, usize::MAX]);
+        let Some(at) = self.conns.get(&conn).map(|state| state.at) else {
+            return;
+        };
+        let now = self.hub_time(at);
         let Some(Conn {
-            at,
             gateway: GatewayEnd::Serving(serving),
             up,
             ..
@@ -326,7 +329,6 @@ impl World {
         else {
             return;
         };
-        let at = *at;
         serving.is_read_scheduled = false;
         let mut context = Context::from_waker(&serving.reader_waker);
         let is_over = serving.link.poll_reader_stop(&mut context).is_ready() || serving.is_broken;
@@ -370,7 +372,7 @@ impl World {
             if frame.opcode == Opcode::Pong as u8 {
                 batch.pong = serving
                     .attachment
-                    .receive_pong(&frame.payload)
+                    .receive_pong(&frame.payload, now)
                     .or(batch.pong);
                 continue;
             }

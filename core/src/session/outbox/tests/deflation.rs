@@ -128,6 +128,8 @@ fn a_replaced_socket_finishes_its_message_in_the_form_in_which_it_began() {
     outbox.transmit(attach_id, NOW, 1, &mut out, &mut sent, Waker::noop());
     outbox.attach();
     assert!(!outbox.has_compression());
-    let mut rest = outbox.rest_of_message(&sent[0], out.len() - 1).unwrap();
+    let mut rest = outbox
+        .rest_of_message(attach_id, &sent[0], out.len() - 1)
+        .unwrap();
     assert_eq!(rest.copy_to_bytes(rest.remaining()), out[1..]);
 }

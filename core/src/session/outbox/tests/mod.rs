@@ -1,6 +1,8 @@
 mod deflation;
 mod model;
 mod observers;
+mod slow_links;
+mod values;
 
 use bytes::BytesMut;
 

@@ -1,5 +1,5 @@
 //! Compares the outbox with a simple model of two lists: all deliveries, and the items that the socket has
-//! yet to send.
+//! yet to send. It allows any spare at its old place; `values.rs` tests which ones are kept.
 
 use std::collections::VecDeque;
 
@@ -94,6 +94,8 @@ enum Item {
     Connected,
     Pong,
     Ack(u64),
+    /// A WebSocket ping that paces values, and the time at which it was sent.
+    Ping(PacingPing, Time),
     /// Index among all deliveries.
     Delivery(usize),
 }
@@ -106,6 +108,8 @@ struct Delivery {
     /// The publisher of a `latest` message.
     publisher: Option<u64>,
     is_replaced: bool,
+    /// True if it was replaced while the attached socket had yet to send it.
+    may_be_spare: bool,
 }
 
 struct World {
@@ -273,17 +277,19 @@ impl World {
     }
 
     fn deliver_latest(&mut self, publisher: u64, bytes: usize, ttl_ms: Option<u64>) {
-        let payload = "v".repeat(bytes);
+        let payload = format!("{}{}", self.deliveries.len(), "v".repeat(bytes));
         let expires_at = ttl_ms.map(|ms| self.now.plus_ms(ms));
         let message = shared(&payload, expires_at);
-        let (woken, is_skipped) = self
+        let (woken, skipped) = self
             .outbox
             .deliver_latest(&message, LatestPublisher(publisher));
         let is_earlier = |it: &Delivery| it.is_retained && it.publisher == Some(publisher);
         let earlier = self.deliveries.iter().position(is_earlier);
         let is_unsent = |index| !self.is_attached || self.queue.contains(&Item::Delivery(index));
-        assert_eq!(is_skipped, earlier.is_some_and(is_unsent));
+        let is_unsent = earlier.is_some_and(is_unsent);
+        assert!(skipped == u64::from(is_unsent) || (is_unsent && self.is_attached));
         if let Some(index) = earlier {
+            self.deliveries[index].may_be_spare = is_unsent;
             self.deliveries[index].is_retained = false;
             self.deliveries[index].is_replaced = true;
         }
@@ -315,6 +321,7 @@ impl World {
             is_retained: true,
             publisher,
             is_replaced: false,
+            may_be_spare: false,
         });
     }
 
@@ -362,8 +369,12 @@ impl World {
         let mut items = Vec::new();
         let mut start = 0;
         for item in &sent {
-            assert!(start < budget_bytes, "it stops at the budget");
-            items.push(self.take_frame(&out[start..item.end]));
+            let next = self.take_frame(&out[start..item.end]);
+            // A ping goes together with the value before or after it.
+            let is_ping = |item: &Item| matches!(item, Item::Ping(..));
+            let is_joined = is_ping(&next) || items.last().is_some_and(is_ping);
+            assert!(start < budget_bytes || is_joined, "it stops at the budget");
+            items.push(next);
             start = item.end;
         }
         assert_eq!(start, out.len());
@@ -376,7 +387,9 @@ impl World {
         let is_drained = self.queue.is_empty() && self.pongs == 0;
         let is_last = self.is_reliable
             && is_drained
-            && items.iter().all(|item| matches!(item, Item::Delivery(_)));
+            && items
+                .iter()
+                .all(|item| matches!(item, Item::Delivery(_) | Item::Ping(..)));
         let expected = match (items.is_empty(), is_last) {
             (true, _) => TransmitStatus::Idle,
             (false, true) => TransmitStatus::LastFrames,
@@ -404,11 +417,22 @@ impl World {
             self.pongs -= 1;
             return Item::Pong;
         }
+        if let [0x89, _, payload @ ..] = frame {
+            return Item::Ping(PacingPing::from_bytes(payload).unwrap(), self.now);
+        }
         loop {
             let item = self
                 .queue
                 .pop_front()
                 .expect("the model has no item for this frame");
+            if let Item::Delivery(index) = item
+                && self.deliveries[index].may_be_spare
+                && frame == text_frame(&self.message(index))
+            {
+                let expires_at = self.deliveries[index].expires_at;
+                assert!(!self.is_reliable || expires_at.is_none_or(|at| self.now < at));
+                return item;
+            }
             if self.is_skipped(item) {
                 continue;
             }
@@ -419,7 +443,7 @@ impl World {
                 }
                 Item::Ack(ack_id) => format!(r#"{{"type":"ack","ackId":{ack_id},"success":true}}"#),
                 Item::Delivery(index) => self.message(index),
-                Item::Pong => unreachable!(),
+                Item::Pong | Item::Ping(..) => unreachable!(),
             };
             assert_eq!(frame, text_frame(&expected), "instead of {expected}");
             return item;
@@ -473,6 +497,7 @@ impl World {
             for item in items[started_items..].iter().rev() {
                 match item {
                     Item::Pong => self.pongs += 1,
+                    Item::Ping(..) => {}
                     item => self.queue.push_front(*item),
                 }
             }
@@ -489,13 +514,21 @@ impl World {
     fn check_rest(&self, sent: &SentItem, index: usize, remaining_bytes: usize) {
         let frame = text_frame(&self.message(index));
         let expected = &frame[frame.len() - remaining_bytes..];
-        let rest = self.outbox.rest_of_message(sent, remaining_bytes);
+        let rest = self
+            .outbox
+            .rest_of_message(self.attach_id(), sent, remaining_bytes);
         let rest = rest.map(|mut rest| rest.copy_to_bytes(rest.remaining()));
-        let is_retained = self.deliveries[index].is_retained;
-        assert_eq!(rest.as_deref(), is_retained.then_some(expected));
+        let delivery = &self.deliveries[index];
+        let is_held = delivery.is_retained || delivery.publisher.is_some();
+        assert_eq!(rest.as_deref(), is_held.then_some(expected));
     }
 
     fn record_written(&mut self, items: &[Item]) {
+        for item in items {
+            if let Item::Ping(ping, sent_at) = *item {
+                self.outbox.on_pacing_pong(self.attach_id(), ping, sent_at);
+            }
+        }
         if !self.is_reliable {
             self.written
                 .extend(items.iter().filter_map(|item| match item {
