@@ -3,7 +3,13 @@
  * install.
  */
 import { execFileSync } from "node:child_process";
-import { readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import {
+  cpSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  writeFileSync,
+} from "node:fs";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
@@ -59,7 +65,12 @@ const minified = {
   sourcemap: true,
   sourcesContent: false,
   lineLimit: 1_000,
+  banner: { js: "// It contains fzstd, under the license in fzstd.LICENSE." },
 };
+cpSync(
+  path.join(root, "node_modules/fzstd/LICENSE"),
+  path.join(out, "fzstd.LICENSE"),
+);
 await build({
   ...minified,
   entryPoints: ["src/index.ts"],

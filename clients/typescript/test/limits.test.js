@@ -299,8 +299,13 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
   );
   const { oncewire_client, ...opening } = Object.fromEntries(peer.urls[0]);
   assert.match(oncewire_client, /^[\da-f]{32}$/);
-  assert.deepEqual(opening, { access_token: "secret", route: "7" });
+  assert.deepEqual(opening, {
+    access_token: "secret",
+    route: "7",
+    oncewire_delta: "1",
+  });
   const resume = {
+    oncewire_delta: "1",
     route: "7",
     awps_connection_id: "c1",
     awps_reconnection_token: "secret",

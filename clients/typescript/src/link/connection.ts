@@ -5,6 +5,8 @@
 import { openSocket } from "#open_socket";
 
 import { backoff, deferred, ignore, within } from "../base/async.js";
+import { withParameters } from "../base/query.js";
+import { Bases, isDelta } from "../wire/deltas.js";
 import type {
   Codec,
   Downstream,
@@ -34,6 +36,8 @@ export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 
 export const URL_IS_LATE = "getUrl did not answer in time";
 const NOT_ACCEPTED = "the gateway did not accept the connection in time";
+const BAD_DELTA =
+  "a delta was damaged, so the client asks for whole values from now on";
 const UNREACHABLE = "the gateway can't be reached";
 export const WOKEN = "the page has woken or is online again";
 
@@ -86,7 +90,7 @@ export interface ConnectionOwner extends WatchedRequests {
   onEnd(end: SocketEnd): void;
   /** Called when the second socket of a swap has ended before the first. */
   onSwapFailed(end: SocketEnd): void;
-  /** There is no URL for an attempt, or it may be too long. */
+  /** An attempt has no URL or one that may be too long, or a delta is bad. */
   onError(error: Error): void;
 }
 
@@ -99,6 +103,7 @@ interface Attempt extends Pick<Target, "codec" | "isResume"> {
   farewell?: string;
   tombstone?: Tombstone;
   ticks: number;
+  readonly bases: Bases;
   readonly watchdog: Watchdog;
 }
 
@@ -124,6 +129,7 @@ export class Connection {
   #ticker: ReturnType<typeof setInterval> | undefined;
   #redialTimer: ReturnType<typeof setTimeout> | undefined;
   #isRunning = false;
+  #takesDeltas = true;
   #onClosed: (() => void) | undefined;
 
   constructor(owner: ConnectionOwner, responseTimeoutMs: number) {
@@ -273,6 +279,7 @@ export class Connection {
       isResume,
       isConfirmed: false,
       ticks: 0,
+      bases: new Bases(),
       watchdog: new Watchdog(this.#owner, this.#patience, () =>
         this.#sendOn(attempt, { type: "ping" }),
       ),
@@ -283,7 +290,9 @@ export class Connection {
       this.#isRunning &&
       (attempt === this.#attempt || attempt === this.#successor);
     try {
-      const address = await url;
+      const address = withParameters(await url, {
+        oncewire_delta: this.#takesDeltas ? 1 : undefined,
+      });
       if (!isCurrent()) return;
       if (!isSwap && this.#probe.isNeeded) {
         const isAnswered = await this.#probe.ask(address);
@@ -322,9 +331,17 @@ export class Connection {
 
   #onMessage(attempt: Attempt, encoded: Encoded): void {
     let frame: Downstream;
+    let bytes = encoded.length;
     try {
-      frame = attempt.codec.decode(encoded);
+      if (isDelta(encoded)) {
+        const { body, sequenceId } = attempt.bases.restore(encoded);
+        frame = { ...attempt.codec.decodeBody(body), sequenceId };
+        bytes = body.length;
+      } else {
+        frame = attempt.codec.decode(encoded);
+      }
     } catch {
+      if (isDelta(encoded)) return this.#giveUpDeltas(attempt);
       return this.#drop(attempt, "the gateway sent a malformed frame");
     }
     if (frame.type === "system" && frame.event === "disconnected") {
@@ -340,13 +357,19 @@ export class Connection {
       attempt.watchdog.start();
       if (attempt.isResume) this.#owner.onResumed();
     }
-    if (this.#isRunning) this.#owner.onFrame(frame, encoded.length);
+    if (this.#isRunning) this.#owner.onFrame(frame, bytes);
     if (!this.#isRunning || attempt !== this.#attempt) return;
     attempt.watchdog.onFrame(frame);
     if (this.#isSwapDue && frame.type === "pong") {
       this.#isSwapDue = false;
       void this.#dial(true);
     }
+  }
+
+  #giveUpDeltas(attempt: Attempt): void {
+    this.#takesDeltas = false;
+    this.#drop(attempt, BAD_DELTA);
+    this.#owner.onError(new Error(BAD_DELTA));
   }
 
   #tick(): void {

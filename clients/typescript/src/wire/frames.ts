@@ -406,4 +406,6 @@ export interface Codec {
    * type that `Downstream` lacks.
    */
   decode(encoded: Encoded): Downstream;
+  /** Decodes the body that a delta stands for, which has no sequence id. */
+  decodeBody(body: Uint8Array): MessageFrame;
 }

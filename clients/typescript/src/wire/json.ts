@@ -1,5 +1,5 @@
 /** Translates frames to and from the JSON subprotocol. */
-import { byteLength } from "../base/host.js";
+import { byteLength, fromUtf8 } from "../base/host.js";
 import { type Data, dataOf } from "./data.js";
 import type { Codec, Content, Upstream } from "./frames.js";
 
@@ -11,6 +11,7 @@ export const jsonCodec: Codec = {
   encode: frameToJson,
   measure,
   decode: (encoded) => JSON.parse(encoded as string),
+  decodeBody: (body) => JSON.parse(fromUtf8(body)),
 };
 
 /** Like `JSON.stringify`, but uses the JSON text that the frame's data has. */

@@ -4,7 +4,13 @@
  */
 import { fromUtf8, isBytes, toUtf8 } from "../base/host.js";
 import { dataOf } from "./data.js";
-import type { Codec, Content, Downstream, Upstream } from "./frames.js";
+import type {
+  Codec,
+  Content,
+  Downstream,
+  MessageFrame,
+  Upstream,
+} from "./frames.js";
 
 /**
  * How a property is encoded. `data` is a `MessageData`, which also takes the
@@ -32,7 +38,7 @@ interface Schema {
 type Properties = Record<string, any>;
 
 /** An encoding in pieces, so that a payload is copied only into the whole frame. */
-type Chunks = ArrayLike<number>[];
+export type Chunks = ArrayLike<number>[];
 
 const VARINT = 0;
 const FIXED_64 = 1;
@@ -187,22 +193,21 @@ const SYSTEM: Schema = {
   1005: ["added", { 1: ["groups", "strings"], 2: integer("revision") }],
 };
 
+const MESSAGE: Schema = {
+  2: group,
+  3: data,
+  4: integer("sequenceId"),
+  5: metadata,
+  6: ["stream", STREAM_POSITION],
+  1001: integer("revision"),
+  1002: ["delivery", DELIVERY],
+  1003: integer("part"),
+  1004: string("fromUserId"),
+};
+
 const DOWNSTREAM: Schema = {
   1: ["ack", { 1: ackId, 2: boolean("success"), 3: error, ...POSITION }],
-  2: [
-    "message",
-    {
-      2: group,
-      3: data,
-      4: integer("sequenceId"),
-      5: metadata,
-      6: ["stream", STREAM_POSITION],
-      1001: integer("revision"),
-      1002: ["delivery", DELIVERY],
-      1003: integer("part"),
-      1004: string("fromUserId"),
-    },
-  ],
+  2: ["message", MESSAGE],
   3: ["system", SYSTEM],
   4: ["pong", {}],
   5: [
@@ -221,6 +226,8 @@ const DOWNSTREAM: Schema = {
   8: ["streamClosed", { 1: streamId, 2: error }],
 };
 
+const TRUNCATED = "a truncated protobuf message";
+
 export const protobufCodec: Codec = {
   subprotocol: "protobuf.reliable.webpubsub.azure.v1",
   encode: (frame) => concat(encodeFrame(frame)),
@@ -234,6 +241,8 @@ export const protobufCodec: Codec = {
     const [event, details] = oneOf(frame);
     return { type, event, ...details } as Downstream;
   },
+  decodeBody: (body) =>
+    ({ type: "message", ...decode(MESSAGE, body) }) as MessageFrame,
 };
 
 /**
@@ -312,7 +321,7 @@ function lengthOf(chunks: Chunks): number {
   return chunks.reduce((sum, chunk) => sum + chunk.length, 0);
 }
 
-function concat(chunks: Chunks): Uint8Array {
+export function concat(chunks: Chunks): Uint8Array {
   const bytes = new Uint8Array(lengthOf(chunks));
   let offset = 0;
   for (const chunk of chunks) {
@@ -335,37 +344,52 @@ function varint(value: number): number[] {
   return bytes;
 }
 
-function decode(schema: Schema, bytes: Uint8Array): Properties {
-  const message: Properties = {};
-  let offset = 0;
-  const readBytes = (length: number) => {
-    if (offset + length > bytes.length) {
-      throw new Error("a truncated protobuf message");
-    }
-    const start = offset;
-    offset += length;
-    return bytes.subarray(start, offset);
-  };
-  const readVarint = () => {
-    for (let value = 0, scale = 1; offset < bytes.length; scale *= 128) {
-      const byte = bytes[offset++]!;
+/** Reads the parts of a message in order. Throws if the message ends in one. */
+export class Reader {
+  readonly #bytes: Uint8Array;
+  #offset = 0;
+
+  constructor(bytes: Uint8Array) {
+    this.#bytes = bytes;
+  }
+
+  get isDone(): boolean {
+    return this.#offset >= this.#bytes.length;
+  }
+
+  /** Without `length`, it reads all that are left. */
+  bytes(length = this.#bytes.length - this.#offset): Uint8Array {
+    const start = this.#offset;
+    this.#offset += length;
+    if (this.#offset > this.#bytes.length) throw new Error(TRUNCATED);
+    return this.#bytes.subarray(start, this.#offset);
+  }
+
+  varint(): number {
+    for (let value = 0, scale = 1; !this.isDone; scale *= 128) {
+      const byte = this.#bytes[this.#offset++]!;
       value += (byte % 128) * scale;
       if (byte < 128) return value;
     }
-    throw new Error("a truncated protobuf message");
-  };
-  while (offset < bytes.length) {
-    const tag = readVarint();
+    throw new Error(TRUNCATED);
+  }
+}
+
+function decode(schema: Schema, bytes: Uint8Array): Properties {
+  const message: Properties = {};
+  const reader = new Reader(bytes);
+  while (!reader.isDone) {
+    const tag = reader.varint();
     const [name, type] = schema[Math.floor(tag / 8)] ?? [];
     const wireType = tag % 8;
     if (wireType === VARINT) {
-      const value = readVarint();
+      const value = reader.varint();
       if (name) message[name] = type === "boolean" ? value !== 0 : value;
     } else if (wireType === LENGTH_DELIMITED) {
-      const value = readBytes(readVarint());
+      const value = reader.bytes(reader.varint());
       if (name && type) decodeField(message, name, type, value);
     } else if (wireType === FIXED_64 || wireType === FIXED_32) {
-      readBytes(wireType === FIXED_64 ? 8 : 4);
+      reader.bytes(wireType === FIXED_64 ? 8 : 4);
     } else {
       throw new Error("an invalid protobuf field");
     }
