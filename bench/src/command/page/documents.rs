@@ -110,6 +110,7 @@ fn page_texts(runs: &Runs, peers: &Results) -> Result<Vec<(&'static str, String)
         ),
         ("ordered", tables::ordered(&runs.values(Part::Ordered)?)),
         ("interfaces", interfaces::table(&interface_rows)),
+        ("deltas", tables::deltas(runs.values(Part::Deltas)?)),
         ("commands", runs.commands()),
     ])
 }

@@ -115,7 +115,7 @@ impl<'a> Runner<'a> {
         if parts.contains(&Part::HubTask) {
             output_of(Command::new("perf").arg("--version"))?;
         }
-        if parts.contains(&Part::Interfaces) {
+        if parts.contains(&Part::Interfaces) || parts.contains(&Part::Deltas) {
             // This fails, and says what to do, if the client libraries are not installed.
             output_of(Command::new(repository.join(Part::Interfaces.program())).arg("--help"))?;
         }

@@ -29,6 +29,7 @@ pub enum Part {
     Peers,
     Durable,
     Compression,
+    Deltas,
 }
 
 /// The saved results of a part.
@@ -61,6 +62,7 @@ impl Part {
             Self::Peers => "peers",
             Self::Durable => "durable",
             Self::Compression => "compression",
+            Self::Deltas => "deltas",
         }
     }
 
@@ -70,6 +72,7 @@ impl Part {
             Self::Recovery => Some("bench/measure-recovery"),
             Self::HubTask => Some("bench/measure-hub-task"),
             Self::Interfaces => Some("bench/interfaces/run"),
+            Self::Deltas => Some("bench/deltas"),
             _ => None,
         }
     }
@@ -95,6 +98,7 @@ impl Part {
             Self::Peers => "peers --rounds 7 --warmup 1 --measured 2 --stolen-max 3",
             Self::Durable => "durable --rounds 7 --warmup 1 --measured 2 --stolen-max 3",
             Self::Compression => "compression --rounds 7 --warmup 0.5 --measured 2",
+            Self::Deltas => "--json --rounds 3",
         }
     }
 
@@ -119,6 +123,7 @@ impl Part {
             Self::Compression => {
                 "compression --rounds 1 --warmup 0.05 --measured 0.1 --subscribers-max 10"
             }
+            Self::Deltas => "--json --rounds 1 --scale 0.04 --members 10",
         }
     }
 

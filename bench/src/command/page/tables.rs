@@ -1,5 +1,7 @@
 //! The tables of the page, apart from the comparison with other servers.
 
+use serde::Deserialize;
+
 use crate::command::capacity::{self, ALONE, LARGE_GROUP, LEADER, NATS, ONE_TO_ONE, WITH_CLIENTS};
 use crate::command::growth::Axis;
 use crate::command::memory;
@@ -216,6 +218,17 @@ fn rate_ratio(figures: &Figures, table: &str, row: &str) -> String {
         Ok(ratio) if ratio.median < 1.0 => with_range(ratio) + "<br>**Oncewire loses**",
         _ => cell(figures, table, row),
     }
+}
+
+/// The results of `bench/deltas`, which makes its own tables.
+#[derive(Default, Deserialize)]
+pub struct Deltas {
+    tables: Option<String>,
+}
+
+/// Returns the tables of the bytes and the CPU time of `latest` values.
+pub fn deltas(results: Deltas) -> String {
+    results.tables.unwrap_or_else(|| NOT_MEASURED.to_owned())
 }
 
 #[cfg(test)]
