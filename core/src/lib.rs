@@ -230,7 +230,8 @@
 //!
 //! When an outbox overflows, its session ends, with a record and close code 1008. If the session leaves a
 //! tombstone, and its resumed socket has had no message yet, the socket is cut instead. An outbox never drops an
-//! individual message to make space. Only a newer `latest` message replaces an older one, as part of the fold.
+//! individual message to make space. Only a newer `latest` message replaces an older one, as part of the fold. A socket
+//! may keep replaced messages that it has yet to send, up to the outbox's limit on bytes once more.
 //!
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
 //! charged to a principal: the session's user, or else the client's address. Above the budget, the

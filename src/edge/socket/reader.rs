@@ -255,7 +255,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             }
             Poll::Ready(Ok(read_bytes @ 1..)) => {
                 self.link.record_activity();
-                self.socket.record_heard();
+                self.socket.record_heard(read_bytes);
                 if self.link.end_silence() {
                     self.socket.report_silence(false);
                 }

@@ -154,11 +154,11 @@ impl AttachedSocket {
         send_from_drop(&self.inbox, Input::CloseReason { session, reason });
     }
 
-    /// Notes that bytes have just arrived from the client, for the admin page.
-    pub fn record_heard(&self) {
+    /// Notes that this many bytes have just arrived from the client, for the admin page and the pacing of values.
+    pub fn record_heard(&self, bytes: usize) {
         let Attachment { session, outbox } = &self.attachment;
         let now = self.clock.now();
-        outbox.lock().set_heard_at(session.attach_id, now);
+        outbox.lock().on_heard(session.attach_id, bytes, now);
     }
 
     /// Tells the hub, without waiting, that the client is late with its answer to a ping, or has been heard again.

@@ -133,10 +133,7 @@ pub struct SocketWriter {
     silent_intervals_left: u16,
     /// True until the first `poll` has registered the waker with the link.
     needs_registration: bool,
-    /// The time until which the outbox withholds new messages, if it does. After a resume, it may wait for
-    /// the client's first sequence ack. If that ack names an id that the log has not assigned, the log has
-    /// lost history (R12). Sending new messages first could make the id look valid, and hide the loss.
-    /// A `latest` message may also wait for a pong. While a close waits for acks, this is its deadline instead.
+    /// The deadline of a close that waits for acks, or else `Outbox::withheld_until`.
     timeout: Option<Time>,
 }
 
@@ -394,7 +391,7 @@ impl SocketWriter {
         if status == TransmitStatus::NeedsDeflation {
             outbox.claim_deflations(context.waker(), deflations);
         } else if status == TransmitStatus::NeedsDelta {
-            outbox.claim_deltas(now.get(), context.waker(), delta_tasks);
+            outbox.claim_deltas(context.waker(), delta_tasks);
         }
         let has_compression = outbox.has_compression();
         let has_values = outbox.has_taken_values();

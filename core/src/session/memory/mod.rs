@@ -190,6 +190,12 @@ impl MemoryBudget {
         self.state_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns true if less than half of the budget is free.
+    pub fn is_half_used(&self) -> bool {
+        let thresholds = self.thresholds();
+        self.pressure(thresholds) > thresholds.budget_bytes / 2
+    }
+
     /// Returns the bytes that the process may still use before it starts to evict sessions.
     pub fn free_bytes(&self) -> usize {
         let thresholds = self.thresholds();

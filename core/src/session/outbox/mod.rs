@@ -279,7 +279,8 @@ impl Outbox {
             .set(self.overhead_bytes() + self.socket.replies.bytes() + self.request_bytes as usize);
     }
 
-    /// Returns the memory of the entry buffer, the kept notices and the socket's state for values, and the fixed cost of pending requests, in bytes.
+    /// Returns the memory of the entry buffer, the kept notices and the socket's state for values, and the fixed cost of
+    /// pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
         self.entry_bytes()
             + self.notice_bytes()

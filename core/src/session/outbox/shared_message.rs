@@ -200,6 +200,11 @@ impl SharedMessage {
         bodies.slot(encoding)
     }
 
+    /// Returns true if more than half of the process's memory budget is in use.
+    pub(super) fn is_budget_half_used(&self) -> bool {
+        self.budget.is_half_used()
+    }
+
     /// Charges `bytes` to the budget. `encoded_bytes` must include them, so that dropping the message releases them.
     pub(super) fn charge(&self, bytes: usize) {
         self.budget.charge(bytes);

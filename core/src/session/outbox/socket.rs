@@ -230,10 +230,11 @@ impl Outbox {
         };
     }
 
-    /// Notes that bytes have arrived, if the socket with this id is the attached one.
-    pub fn set_heard_at(&mut self, attach_id: AttachId, now: Time) {
+    /// Notes that this many bytes have arrived, if the socket with this id is the attached one.
+    pub fn on_heard(&mut self, attach_id: AttachId, bytes: usize, now: Time) {
         if self.is_current(attach_id) {
             self.socket.times.heard_seconds = whole_seconds(now);
+            self.count_upload(bytes, now);
         }
     }
 

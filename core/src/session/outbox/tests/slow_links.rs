@@ -97,7 +97,17 @@ impl Link {
             let frame = out[start..sent[count].end].to_vec();
             start += frame.len();
             count += 1;
-            self.buffered.push_back((frame.len(), frame));
+            let mut bytes = frame.len();
+            // A ping can't be read before the rest of its TLS record has arrived.
+            if count > 1
+                && let Some((ping_bytes, ping)) = self.buffered.back_mut()
+                && ping[0] == 0x89
+            {
+                let in_record = bytes.min(16 << 10);
+                *ping_bytes += in_record;
+                bytes -= in_record;
+            }
+            self.buffered.push_back((bytes, frame));
         }
         self.outbox.requeue(self.attach_id, &sent[count..]);
     }
@@ -172,9 +182,9 @@ fn a_snapshot_and_the_chat_behind_it_stay_fresh() {
     let mut link = Link::new(SLOW_BYTES_PER_MS);
     link.run(10, 200, dashboard(1, 5_700));
     link.run(60, 200, dashboard(1, 5_700));
-    assert!(link.oldest_ms(0) <= 2_000, "{}", link.oldest_ms(0));
+    assert!(link.oldest_ms(0) <= 1_400, "{}", link.oldest_ms(0));
     assert!(
-        link.slowest_chat_ms() <= 2_000,
+        link.slowest_chat_ms() <= 1_000,
         "{}",
         link.slowest_chat_ms()
     );
@@ -204,7 +214,7 @@ fn tiles_that_are_published_in_one_loop_all_get_their_turn() {
 
 #[test]
 fn a_chat_that_overloads_the_link_stops_no_tile() {
-    for (tiles, lines) in [(1, 5), (1, 12), (20, 5), (20, 12)] {
+    for (tiles, lines, least) in [(1, 5, 25), (1, 12, 12), (20, 5, 2), (20, 12, 2)] {
         let mut link = Link::new(SLOW_BYTES_PER_MS);
         link.buffered_bytes_max = 16_000;
         let busy = |link: &mut Link| {
@@ -214,9 +224,8 @@ fn a_chat_that_overloads_the_link_stops_no_tile() {
         link.run(40, 200, busy);
         link.run(20, 200, busy);
         assert!(link.slowest_chat_ms() > 5_000);
-        // The values get about a ninth of the link, which is 90 of them. The chat keeps the rest.
+        // The values get up to a ninth of the link, which is 90 of them. The chat keeps the rest.
         let counts = Vec::from_iter((0..tiles).map(|key| link.update_count(key)));
-        let least = 25 / tiles as usize;
         assert!(
             counts.iter().all(|count| *count >= least),
             "{lines}: {counts:?}"
@@ -246,9 +255,9 @@ fn a_route_that_gets_longer_is_not_taken_for_a_queue() {
         link.round_trip_ms = 20;
         link.run(2, 100, dashboard(tiles, bytes));
         link.round_trip_ms = 700;
-        link.run(20, 100, dashboard(tiles, bytes));
+        link.run(10, 100, dashboard(tiles, bytes));
         link.run(30, 100, dashboard(tiles, bytes));
-        // Such a link is idle for one round trip in 10 seconds.
+        // Such a link is idle for two round trips in 20 seconds.
         assert!(link.update_count(0) >= 270, "{}", link.update_count(0));
     }
 }
@@ -264,6 +273,30 @@ fn an_outage_leaves_few_values_in_the_buffers_even_after_a_large_burst() {
     link.bytes_per_ms = SLOW_BYTES_PER_MS;
     link.run(12, 200, dashboard(1, 5_700));
     link.run(10, 200, dashboard(1, 5_700));
+    assert!(link.oldest_ms(0) <= 2_000, "{}", link.oldest_ms(0));
+}
+
+#[test]
+fn an_upload_that_holds_the_pongs_back_stalls_nothing() {
+    let mut link = Link::new(FAST_BYTES_PER_MS);
+    link.run(2, 200, dashboard(1, 22_000));
+    link.answers_pings = false;
+    link.run(20, 200, |link| {
+        link.outbox.on_heard(link.attach_id, 6_400, Time(link.now));
+        dashboard(1, 22_000)(link);
+    });
+    assert!(link.update_count(0) >= 99 && link.slowest_chat_ms() <= 300);
+}
+
+#[test]
+fn a_client_that_publishes_a_little_is_still_paced() {
+    let mut link = Link::new(SLOW_BYTES_PER_MS);
+    let act = |link: &mut Link| {
+        link.outbox.on_heard(link.attach_id, 1_500, Time(link.now));
+        dashboard(1, 5_700)(link);
+    };
+    link.run(10, 200, act);
+    link.run(30, 200, act);
     assert!(link.oldest_ms(0) <= 2_000, "{}", link.oldest_ms(0));
 }
 

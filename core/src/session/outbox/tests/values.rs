@@ -247,7 +247,7 @@ impl Member {
             == TransmitStatus::NeedsDelta
         {
             let mut tasks = Vec::new();
-            self.outbox.claim_deltas(now, Waker::noop(), &mut tasks);
+            self.outbox.claim_deltas(Waker::noop(), &mut tasks);
             assert!(!tasks.is_empty());
             self.task_count += tasks.len();
             for task in tasks {
@@ -364,13 +364,9 @@ fn a_socket_without_room_gets_whole_values_until_a_key_is_idle() {
         member.now = NOW.plus_ms(60_000);
         assert_eq!(pass(&mut member, 1), "delta");
         let forms = [0; 3].map(|_| pass(&mut member, key_count));
-        assert_eq!(
-            forms,
-            ["whole", "first", "delta"],
-            "it tries the busy slot 1, and then slot 2"
-        );
+        assert_eq!(forms, ["whole", "first", "delta"]);
         assert_eq!(pass(&mut member, 1), "delta");
-        assert_eq!(pass(&mut member, 2), "whole", "it has lost its slot");
+        assert_eq!(pass(&mut member, 2), "first", "it has lost its base");
     }
 }
 
@@ -394,6 +390,38 @@ fn a_base_counts_in_the_budget_and_for_eviction_until_its_socket_ends() {
 }
 
 #[test]
+fn bases_take_at_most_half_of_the_budget() {
+    let budget = Arc::new(MemoryBudget::new(1_000_000));
+    let mut members = Vec::from_iter((0..100).map(|_| Member::new()));
+    let mut forms = Vec::new();
+    for _ in 0..3 {
+        for member in &mut members {
+            let message = text_message(&"x".repeat(10_000));
+            let value = SharedMessage::new(MessageRef::default(), message, None, &budget);
+            forms.push(member.pass(0, &value));
+            assert!(budget.used_bytes() < 550_000);
+        }
+    }
+    assert!(forms.contains(&"delta") && forms.contains(&"whole"));
+}
+
+#[test]
+fn many_spares_of_one_key_each_need_one_delta() {
+    let mut member = Member::new();
+    for number in 0..100 {
+        publish(&mut member.outbox, 0, &format!("{number}"));
+        deliver(&mut member.outbox, ["x".repeat(500).as_str()]);
+    }
+    let mut forms = Vec::new();
+    while member.outbox.has_unsent() {
+        forms.extend(member.write(usize::MAX));
+    }
+    let delta_count = forms.iter().filter(|form| **form == "delta").count();
+    assert!(delta_count > 30, "{delta_count}");
+    assert_eq!(member.task_count, 1 + delta_count);
+}
+
+#[test]
 fn a_value_is_sent_whole_if_its_task_is_dropped() {
     let mut member = Member::new();
     publish(&mut member.outbox, 0, "value");
@@ -402,7 +430,7 @@ fn a_value_is_sent_whole_if_its_task_is_dropped() {
     let writer = Arc::new(WakeCounter::default());
     member
         .outbox
-        .claim_deltas(NOW, &Waker::from(Arc::clone(&writer)), &mut Vec::new());
+        .claim_deltas(&Waker::from(Arc::clone(&writer)), &mut Vec::new());
     assert_eq!(writer.count(), 1);
     assert_eq!(member.write(usize::MAX), ["whole"]);
 }

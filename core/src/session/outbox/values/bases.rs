@@ -1,7 +1,7 @@
 //! The values that a socket's client has kept, against which it gets deltas.
 //!
 //! The client has numbered *slots*. Each delta names one, and its value then replaces that slot's *base*. The gateway
-//! gives each key a slot and mirrors them all, so these limits hold for the client's memory too.
+//! gives each key a slot. It may forget a base at any time, and the key then starts again with a delta that has none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,15 @@ use crate::log::Time;
 use crate::session::SharedMessage;
 use crate::wire::limits::{DELTA_BASES_BYTES_MAX, DELTA_SLOTS_MAX};
 
-/// A key that has had no value for this long may lose its slot, in milliseconds. If a busy key could, more keys than slots
-/// would all push each other out.
+/// A base of this age gives way to other keys, in milliseconds. If a younger one did, more keys than slots would all push
+/// each other out.
 const IDLE_MS: u64 = 60_000;
+/// The shortest time between two searches for such bases, in milliseconds.
+const SWEEP_INTERVAL_MS: u64 = 1_000;
 
 #[derive(Debug)]
 pub(super) struct Base {
-    pub key: Key,
+    pub slot: u8,
     pub message: Arc<SharedMessage>,
     /// The size of the message's body in the socket's encoding.
     pub bytes: usize,
@@ -26,74 +28,66 @@ pub(super) struct Base {
 
 #[derive(Debug, Default)]
 pub(super) struct Bases {
-    /// By slot.
-    bases: Vec<Base>,
-    slots: BTreeMap<Key, u8>,
+    bases: BTreeMap<Key, Base>,
     /// The sum of `Base::bytes`.
     bytes: usize,
-    /// The slot that a key without one may take, if it is idle. Each value that is sent whole tries the next.
-    candidate: usize,
+    next_sweep_at: Time,
 }
 
 impl Bases {
     /// Returns the slot for a value of `key` whose body has `bytes`, and its base if it has one. Returns `None` if there
     /// is no room, so that the value is sent whole.
-    pub fn place(
-        &self,
-        key: &Key,
-        bytes: usize,
-        now: Time,
-    ) -> Option<(u8, Option<&Arc<SharedMessage>>)> {
-        let fits = |freed_bytes| self.bytes - freed_bytes + bytes <= DELTA_BASES_BYTES_MAX;
-        if let Some(&slot) = self.slots.get(key) {
-            let base = &self.bases[usize::from(slot)];
-            return fits(base.bytes).then_some((slot, Some(&base.message)));
+    pub fn place(&self, key: &Key, bytes: usize) -> Option<(u8, Option<&Arc<SharedMessage>>)> {
+        let base = self.bases.get(key);
+        let freed_bytes = base.map_or(0, |base| base.bytes);
+        if self.bytes - freed_bytes + bytes > DELTA_BASES_BYTES_MAX {
+            return None;
         }
-        if self.bases.len() < DELTA_SLOTS_MAX && fits(0) {
-            return Some((self.bases.len() as u8, None));
+        match base {
+            Some(base) => Some((base.slot, Some(&base.message))),
+            None => Some((self.free_slot()?, None)),
         }
-        let other = self.bases.get(self.candidate)?;
-        let is_idle = now >= other.sent_at.plus_ms(IDLE_MS);
-        (is_idle && fits(other.bytes)).then_some((self.candidate as u8, None))
     }
 
-    /// Notes that a value has found no slot.
-    pub fn on_sent_whole(&mut self) {
-        self.candidate = (self.candidate + 1) % self.bases.len().max(1);
+    fn free_slot(&self) -> Option<u8> {
+        if self.bases.len() == DELTA_SLOTS_MAX {
+            return None;
+        }
+        let mut is_used = [false; DELTA_SLOTS_MAX];
+        for base in self.bases.values() {
+            is_used[usize::from(base.slot)] = true;
+        }
+        (0..=u8::MAX).find(|slot| !is_used[usize::from(*slot)])
     }
 
-    /// Sets a slot from `place`, and returns what it had. Passing that back undoes the last call.
-    pub fn replace(&mut self, slot: u8, base: Option<Base>) -> Option<Base> {
-        let index = usize::from(slot);
-        let old_key = self.bases.get(index).map(|old| &old.key);
-        let new_key = base.as_ref().map(|new| &new.key);
-        if old_key != new_key {
-            if let Some(key) = old_key {
-                self.slots.remove(key);
-            }
-            if let Some(key) = new_key {
-                self.slots.insert(key.clone(), slot);
-            }
+    /// Forgets the idle bases, because a value has found no room.
+    pub fn make_room(&mut self, now: Time) {
+        if now < self.next_sweep_at {
+            return;
         }
+        self.next_sweep_at = now.plus_ms(SWEEP_INTERVAL_MS);
+        self.bases
+            .retain(|_, base| now < base.sent_at.plus_ms(IDLE_MS));
+        self.bytes = self.bases.values().map(|base| base.bytes).sum();
+    }
+
+    /// Sets or forgets the base of `key`, and returns the one before.
+    pub fn replace(&mut self, key: &Key, base: Option<Base>) -> Option<Base> {
         self.bytes += base.as_ref().map_or(0, |new| new.bytes);
-        let old = match (base, self.bases.get_mut(index)) {
-            (Some(new), Some(old)) => Some(std::mem::replace(old, new)),
-            (Some(new), None) => {
-                self.bases.push(new);
-                None
-            }
-            (None, _) => self.bases.pop(),
+        let old = match base {
+            Some(new) => self.bases.insert(key.clone(), new),
+            None => self.bases.remove(key),
         };
         self.bytes -= old.as_ref().map_or(0, |old| old.bytes);
         old
     }
 
     pub fn messages(&self) -> impl Iterator<Item = &Arc<SharedMessage>> {
-        self.bases.iter().map(|base| &base.message)
+        self.bases.values().map(|base| &base.message)
     }
 
     /// Returns the approximate memory in bytes, without the messages. A B-tree's nodes are about half full.
     pub fn memory_bytes(&self) -> usize {
-        self.bases.capacity() * size_of::<Base>() + 2 * self.slots.len() * size_of::<(Key, u8)>()
+        2 * self.bases.len() * size_of::<(Key, Base)>()
     }
 }

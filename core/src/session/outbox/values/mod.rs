@@ -12,6 +12,7 @@ mod deltas;
 mod pacing;
 mod turns;
 
+use std::collections::BTreeSet;
 use std::ops::AddAssign;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -162,8 +163,13 @@ impl Values {
         now: Time,
         out: &mut BytesMut,
     ) -> Result<Option<TakenDelta>, Wait> {
-        let Some((slot, delta)) = self.delta_of(&value.key, &value.message, encoding, now) else {
-            self.bases.on_sent_whole();
+        // Bases must not be the reason why a session is evicted.
+        if value.message.is_budget_half_used() {
+            self.bases = Bases::default();
+            return Ok(None);
+        }
+        let Some((slot, delta)) = self.delta_of(&value.key, &value.message, encoding) else {
+            self.bases.make_room(now);
             return Ok(None);
         };
         let body = match delta.body() {
@@ -176,7 +182,7 @@ impl Values {
             sent_bytes: body.write_message(slot, value.id, out),
         };
         let base = Base {
-            key: value.key.clone(),
+            slot,
             message: Arc::clone(&value.message),
             bytes: sizes.plain_bytes,
             sent_at: now,
@@ -184,7 +190,7 @@ impl Values {
         Ok(Some(TakenDelta {
             delta,
             slot,
-            base_before: self.bases.replace(slot, Some(base)),
+            base_before: self.bases.replace(&value.key, Some(base)),
             sizes,
         }))
     }
@@ -195,19 +201,21 @@ impl Values {
         key: &Key,
         message: &SharedMessage,
         encoding: Encoding,
-        now: Time,
     ) -> Option<(u8, Arc<Delta>)> {
-        let (slot, base) = self.bases.place(key, message.body(encoding).len(), now)?;
+        let (slot, base) = self.bases.place(key, message.body(encoding).len())?;
         Some((slot, Delta::of(message, encoding, base)?))
     }
 
     fn take_back(&mut self, taken: Taken) {
         self.pacer.progress = taken.progress_before;
+        let Some(value) = taken.value else {
+            return;
+        };
         if let Some(delta) = taken.delta {
-            self.bases.replace(delta.slot, delta.base_before);
+            self.bases.replace(&value.key, delta.base_before);
         }
-        if let Some(spare) = taken.value.filter(|_| taken.is_spare) {
-            self.turns.insert(spare);
+        if taken.is_spare {
+            self.turns.insert(value);
         }
     }
 
@@ -319,11 +327,16 @@ impl Outbox {
     }
 
     /// Like [`Outbox::claim_deflations`], after `transmit` has returned `NeedsDelta`.
-    pub fn claim_deltas(&self, now: Time, waker: &Waker, tasks: &mut Vec<DeltaTask>) {
+    pub fn claim_deltas(&self, waker: &Waker, tasks: &mut Vec<DeltaTask>) {
         let encoding = self.subprotocol.encoding();
-        let delta_of = |message: &SharedMessage| {
+        // A key's second value will have the first as its base, so its delta can't be chosen yet.
+        let mut keys = BTreeSet::new();
+        let mut delta_of = |message: &SharedMessage| {
+            let key = message
+                .latest_key()
+                .filter(|key| keys.insert(key.clone()))?;
             let values = self.socket.values.as_ref()?;
-            let (_, delta) = values.delta_of(&message.latest_key()?, message, encoding, now)?;
+            let (_, delta) = values.delta_of(&key, message, encoding)?;
             Some(delta)
         };
         let LookAhead { next, following } = self.look_ahead();
@@ -346,6 +359,17 @@ impl Outbox {
         self.wake_paced_writer();
         if let Some(values) = &mut self.socket.values {
             values.pacer.on_pong(ping, now);
+        }
+    }
+
+    /// Counts bytes from the attached socket's client, and wakes the writer if values need no longer wait.
+    pub(super) fn count_upload(&mut self, bytes: usize, now: Time) {
+        let Some(values) = &mut self.socket.values else {
+            return;
+        };
+        values.pacer.on_read(bytes, now);
+        if values.pacer.is_uploading(now) {
+            self.wake_paced_writer();
         }
     }
 

@@ -8,9 +8,14 @@
 //! 50 ms, so the goal is 300 ms. If a ping behind 12 kB is answered after 900 ms, the window becomes 4 kB. If it is
 //! answered after 200 ms, the window grows to 18 kB.
 //!
-//! The idle link's round trip comes from a *probe*: a ping with no value ahead of it.
+//! The idle link's round trip is the shortest one seen. But the route can change, and even the shortest ping may have
+//! queued behind other messages. So a slow link is measured anew now and then, as in TCP BBR, by a *probe*: a ping that
+//! travels alone. A value behind it would delay it, because TLS puts both into one record.
+
+use std::ops::RangeInclusive;
 
 use crate::log::Time;
+use crate::session::slow_transfer_ms;
 
 /// How long values may queue on the link, in milliseconds.
 const QUEUE_MS: u64 = 250;
@@ -19,9 +24,11 @@ const FIRST_WINDOW_BYTES: u32 = 32 << 10;
 const TIMELY_WINDOW_BYTES_MIN: u32 = 4 << 10;
 /// A ping follows each quarter of the window, or this many bytes if that is less.
 const UNPINGED_BYTES_MAX: u32 = 16 << 10;
-/// A probe that took longer than [`QUEUE_MS`] may have queued behind other messages, and values would then keep that queue
-/// full. So it is repeated after this many milliseconds, as in TCP BBR.
-const SLOW_PROBE_VALID_MS: u32 = 10_000;
+/// The shortest time between two probes, in milliseconds. A link whose pongs take at most [`QUEUE_MS`] gets none.
+const PROBE_INTERVAL_MS: u64 = 20_000;
+/// The bounds of a client's recent upload, as the time that the slowest supported link would still need for it, in
+/// milliseconds. From the first on, values are not paced. The second limits for how long.
+const UPLOAD_MS: RangeInclusive<u64> = 800..=3_000;
 /// How long a value waits without any pong, in milliseconds. See [`Pacer::on_missing_pong`].
 pub const PONG_WAIT_MS: u64 = 5_000;
 
@@ -64,18 +71,19 @@ pub(super) struct Progress {
     sent: u32,
     /// The position of the last ping.
     pinged: u32,
-    probe: Probe,
+    phase: Phase,
 }
 
-/// Whether the idle link's round trip is to be measured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Probe {
-    /// When the link happens to be idle. This follows each late pong, because the route may have changed.
+enum Phase {
+    /// A ping goes ahead of the first value, so that even a large one does not delay the first pong.
     #[default]
-    Wanted,
-    /// Now, so values wait until the link is idle.
-    Urgent,
-    Sent,
+    Starting,
+    Flowing,
+    /// Values wait until all are confirmed, for a probe.
+    Draining,
+    /// Values wait for the probe's pong.
+    Probing,
 }
 
 #[derive(Debug)]
@@ -87,8 +95,9 @@ pub(super) struct Pacer {
     window_bytes: u32,
     /// The round trip of the idle link, in milliseconds. `None` until the first pong.
     idle_delay_ms: Option<u32>,
-    /// The `PacingPing::sent_at` of the last probe that was answered.
-    probed_at: u32,
+    next_probe_at: Time,
+    /// When the slowest supported link would have carried what the client has sent.
+    upload_ends_at: Time,
     /// Set while a value waits.
     deadline: Option<Time>,
 }
@@ -100,7 +109,8 @@ impl Default for Pacer {
             confirmed: 0,
             window_bytes: FIRST_WINDOW_BYTES,
             idle_delay_ms: None,
-            probed_at: 0,
+            next_probe_at: Time::default(),
+            upload_ends_at: Time::default(),
             deadline: None,
         }
     }
@@ -112,7 +122,7 @@ impl Pacer {
         if self.deadline.take_if(|deadline| now >= *deadline).is_some() {
             self.on_missing_pong();
         }
-        let must_wait = self.is_full();
+        let must_wait = self.is_full() && !self.is_uploading(now);
         if must_wait {
             self.deadline.get_or_insert(now.plus_ms(PONG_WAIT_MS));
         }
@@ -123,6 +133,20 @@ impl Pacer {
         self.deadline
     }
 
+    /// Counts bytes from the client.
+    pub fn on_read(&mut self, bytes: usize, now: Time) {
+        let ends_at = self
+            .upload_ends_at
+            .max(now)
+            .plus_ms(slow_transfer_ms(bytes));
+        self.upload_ends_at = ends_at.min(now.plus_ms(*UPLOAD_MS.end()));
+    }
+
+    /// Returns true if the client's pongs may be queued behind its own messages, so that they say nothing of the way to it.
+    pub fn is_uploading(&self, now: Time) -> bool {
+        self.upload_ends_at >= now.plus_ms(*UPLOAD_MS.start())
+    }
+
     /// A client that has never answered is not paced until it does. Any other is pinged again, and half of its
     /// unconfirmed bytes are written off. So its values go on, but a long outage leaves few in the buffers.
     fn on_missing_pong(&mut self) {
@@ -130,7 +154,7 @@ impl Pacer {
             self.window_bytes = u32::MAX;
         }
         self.progress.pinged = self.confirmed;
-        self.progress.probe = Probe::Wanted;
+        self.progress.phase = Phase::Flowing;
         let written_off = self.unconfirmed_bytes().div_ceil(2);
         self.confirmed = self.confirmed.wrapping_add(written_off);
     }
@@ -148,11 +172,12 @@ impl Pacer {
         let progress = &mut self.progress;
         let unpinged_bytes = progress.sent.wrapping_sub(progress.pinged);
         let is_needed = is_full || unpinged_bytes >= UNPINGED_BYTES_MAX.min(self.window_bytes / 4);
-        if ahead_bytes == 0 && progress.probe != Probe::Sent {
-            progress.probe = Probe::Sent;
-        } else if !is_needed || unpinged_bytes == 0 {
-            return None;
-        }
+        progress.phase = match progress.phase {
+            Phase::Starting => Phase::Flowing,
+            Phase::Draining if ahead_bytes == 0 => Phase::Probing,
+            phase if is_needed && unpinged_bytes > 0 => phase,
+            Phase::Flowing | Phase::Draining | Phase::Probing => return None,
+        };
         progress.pinged = progress.sent;
         Some(PacingPing {
             position: progress.sent,
@@ -165,18 +190,18 @@ impl Pacer {
         self.confirmed = ping.position;
         self.deadline = None;
         let delay_ms = (now.0 as u32).wrapping_sub(ping.sent_at);
-        let idle_delay_ms = match self.idle_delay_ms {
-            Some(idle_delay_ms) if ping.ahead_bytes > 0 => idle_delay_ms.min(delay_ms),
-            Some(_) => delay_ms,
-            None => {
-                self.window_bytes = FIRST_WINDOW_BYTES;
-                delay_ms
-            }
-        };
-        self.idle_delay_ms = Some(idle_delay_ms);
-        if ping.ahead_bytes == 0 {
-            self.probed_at = ping.sent_at;
+        if self.idle_delay_ms.is_none() {
+            self.window_bytes = FIRST_WINDOW_BYTES;
         }
+        if self.progress.phase == Phase::Probing {
+            self.progress.phase = Phase::Flowing;
+            self.idle_delay_ms = None;
+        } else if u64::from(delay_ms) > QUEUE_MS && now >= self.next_probe_at {
+            self.progress.phase = Phase::Draining;
+            self.next_probe_at = now.plus_ms(PROBE_INTERVAL_MS);
+        }
+        let idle_delay_ms = self.idle_delay_ms.unwrap_or(u32::MAX).min(delay_ms);
+        self.idle_delay_ms = Some(idle_delay_ms);
 
         let delay_ms = u64::from(delay_ms);
         let goal_ms = u64::from(idle_delay_ms) + QUEUE_MS;
@@ -186,13 +211,8 @@ impl Pacer {
         let fitting_bytes = u32::try_from(fitting).unwrap_or(u32::MAX);
         if delay_ms > goal_ms {
             self.window_bytes = fitting_bytes.max(1);
-            self.progress.probe = Probe::Wanted;
         } else {
             self.window_bytes = fitting_bytes.max(self.kept_window_bytes());
-        }
-        let is_probe_old = ping.sent_at.wrapping_sub(self.probed_at) >= SLOW_PROBE_VALID_MS;
-        if is_probe_old && u64::from(idle_delay_ms) > QUEUE_MS {
-            self.progress.probe = Probe::Urgent;
         }
     }
 
@@ -207,10 +227,8 @@ impl Pacer {
     }
 
     fn is_full(&self) -> bool {
-        match self.progress.probe {
-            Probe::Urgent => self.unconfirmed_bytes() > 0,
-            Probe::Wanted | Probe::Sent => self.unconfirmed_bytes() >= self.window_bytes,
-        }
+        matches!(self.progress.phase, Phase::Draining | Phase::Probing)
+            || self.unconfirmed_bytes() >= self.window_bytes
     }
 
     fn unconfirmed_bytes(&self) -> u32 {
