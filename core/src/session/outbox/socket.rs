@@ -87,6 +87,8 @@ pub(super) struct Socket {
     pub has_compression: bool,
     /// True if this socket is sent `latest` messages as deltas.
     pub has_deltas: bool,
+    /// True once the writer has asked for something to send. Until then, the socket is like none for replaced messages.
+    pub has_writer: bool,
     pub stage: Stage,
     /// True while the client is late with its answer to a keepalive ping.
     is_silent: bool,

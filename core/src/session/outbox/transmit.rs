@@ -122,6 +122,7 @@ impl Outbox {
             Some(CloseRequest::AfterAcks { .. }) => true,
             Some(CloseRequest::AfterFlush(_)) | None => false,
         };
+        self.socket.has_writer = true;
         if self.has_taken_values() {
             self.settle_values(0);
         }
@@ -294,6 +295,7 @@ impl Outbox {
         if self.should_abort_write(attach_id, waker) || self.socket.is_token_refused() {
             return Poll::Ready(None);
         }
+        self.socket.has_writer = true;
         self.drop_expired_front();
         if let Some(groups) = self.take_due_removal() {
             self.drop_written();

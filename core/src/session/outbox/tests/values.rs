@@ -20,6 +20,20 @@ pub(super) fn publish(outbox: &mut Outbox, key: u64, text: &str) -> bool {
         > 0
 }
 
+/// Attaches a socket, and lets its writer find nothing to send.
+fn start_socket(outbox: &mut Outbox) -> AttachId {
+    let attach_id = outbox.attach();
+    outbox.transmit(
+        attach_id,
+        NOW,
+        0,
+        &mut BytesMut::new(),
+        &mut Vec::new(),
+        Waker::noop(),
+    );
+    attach_id
+}
+
 /// Publishes `a{round}`, `b{round}` and `c{round}`.
 fn publish_round(outbox: &mut Outbox, round: u32) {
     for (key, name) in (0..).zip(["a", "b", "c"]) {
@@ -35,7 +49,7 @@ fn write_one(outbox: &mut Outbox, attach_id: AttachId) -> String {
 #[test]
 fn keys_take_turns_as_in_the_example_of_the_module() {
     let mut outbox = reliable_outbox();
-    let attach_id = outbox.attach();
+    let attach_id = start_socket(&mut outbox);
     let mut written = Vec::new();
     for round in 1..=7 {
         publish_round(&mut outbox, round);
@@ -51,7 +65,7 @@ fn keys_take_turns_as_in_the_example_of_the_module() {
 #[test]
 fn a_reader_of_events_gets_its_turns_too() {
     let mut outbox = outbox(Subprotocol::Json);
-    let attach_id = outbox.attach();
+    let attach_id = start_socket(&mut outbox);
     let mut names = String::new();
     for round in 1..=9 {
         publish_round(&mut outbox, round);
@@ -69,7 +83,7 @@ fn a_reader_of_events_gets_its_turns_too() {
 #[test]
 fn a_spare_keeps_its_place_among_replies_and_ends_with_its_socket() {
     let mut outbox = reliable_outbox();
-    let attach_id = outbox.attach();
+    let attach_id = start_socket(&mut outbox);
     let _ = outbox.reply(ack(1));
     publish(&mut outbox, 0, "old");
     let _ = outbox.reply(ack(2));
@@ -79,10 +93,22 @@ fn a_spare_keeps_its_place_among_replies_and_ends_with_its_socket() {
     outbox.acknowledge(outbox.ack_floor().unwrap());
     let expected = ["ack 1", "1 old", "ack 2", "2 chat", "3 new"];
     assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), expected);
-    let attach_id = outbox.attach();
+    let attach_id = start_socket(&mut outbox);
     assert_eq!(
         read_until_idle(&mut outbox, attach_id, NOW),
         ["2 chat", "3 new"]
+    );
+}
+
+#[test]
+fn a_value_that_is_replaced_during_the_handshake_is_not_sent() {
+    let mut outbox = reliable_outbox();
+    let attach_id = outbox.attach();
+    publish_round(&mut outbox, 1);
+    publish_round(&mut outbox, 2);
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        ["4 a2", "5 b2", "6 c2"]
     );
 }
 
@@ -98,7 +124,7 @@ fn no_spare_is_sent_once_it_is_expired_or_messages_are_skipped_or_freed() {
     ];
     for (index, (change, expected)) in cases.into_iter().enumerate() {
         let mut outbox = reliable_outbox();
-        let attach_id = outbox.attach();
+        let attach_id = start_socket(&mut outbox);
         let old = expiring_message("old", NOW.plus_ms(1));
         let _ = outbox.deliver_latest(&old, LatestPublisher(0));
         deliver(&mut outbox, ["chat"]);
@@ -128,7 +154,7 @@ fn spares_count_for_eviction_and_have_the_limit_of_the_outbox() {
         bytes_max: 50_000,
     };
     let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, REQUEST_LIMITS);
-    outbox.attach();
+    start_socket(&mut outbox);
     for key in 0..100 {
         publish(&mut outbox, key, &"x".repeat(10_000));
         deliver(&mut outbox, ["chat"]);
@@ -146,7 +172,7 @@ fn paced_outbox() -> (Outbox, AttachId, Vec<PacingPing>, Arc<WakeCounter>) {
         bytes_max: 1 << 20,
     };
     let mut outbox = Outbox::new(Subprotocol::Raw, limits, REQUEST_LIMITS);
-    let attach_id = outbox.attach();
+    let attach_id = start_socket(&mut outbox);
     publish(&mut outbox, 0, &"x".repeat(40_000));
     publish(&mut outbox, 1, "second");
     let bytes = transmit_bytes(&mut outbox, attach_id, NOW);
@@ -225,7 +251,7 @@ fn end_of(body: &[u8]) -> &[u8] {
 impl Member {
     fn new() -> Self {
         let mut outbox = reliable_outbox();
-        let attach_id = outbox.attach();
+        let attach_id = start_socket(&mut outbox);
         outbox.enable_deltas(attach_id);
         Self {
             outbox,

@@ -390,7 +390,7 @@ impl Outbox {
 
     /// Offers the socket a value that was replaced before it was sent. Returns how many values the client misses by that.
     pub(super) fn offer_spare(&mut self, value: Value) -> u64 {
-        if !self.socket.is_attached {
+        if !self.socket.has_writer {
             return 1;
         }
         let values = self.socket.values.get_or_insert_default();
