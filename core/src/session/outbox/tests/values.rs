@@ -114,7 +114,8 @@ fn a_value_that_is_replaced_during_the_handshake_is_not_sent() {
 
 #[test]
 fn no_spare_is_sent_once_it_is_expired_or_messages_are_skipped_or_freed() {
-    let cases: [(fn(&mut Outbox), &[&str]); 3] = [
+    type Change = fn(&mut Outbox);
+    let cases: [(Change, &[&str]); 3] = [
         (|_| {}, &["2 chat", "3 new"]),
         (
             |outbox| outbox.skip(|message| message.payload_bytes() == 3),
