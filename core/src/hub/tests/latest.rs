@@ -38,12 +38,15 @@ impl World {
 fn only_the_same_publishers_value_for_the_same_group_is_replaced() {
     let mut world = World::new();
     let reader = world.open_in("reader", &["g", "h"]);
+    // A socket would keep the replaced values as spares.
+    world.lose_socket(&reader);
     let [ann, bob] = ["ann", "bob"].map(|id| world.open(id));
     world.publish_all(&ann, [value("g", "a1"), value("h", "h1")]);
     world.publish_all(&bob, [value("g", "b1")]);
     world.set_value("g", "s1");
     world.publish_all(&ann, [publish(None, "g", "chat"), value("g", "a2")]);
     world.set_value("g", "s2");
+    let reader = world.resume(&reader);
     assert_eq!(
         world.read_frames(&reader),
         ["2 h1", "3 b1", "5 chat", "6 a2", "7 s2"]

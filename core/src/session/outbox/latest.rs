@@ -131,6 +131,7 @@ impl Outbox {
                 id,
                 number,
                 message,
+                is_within_share: false,
             });
         }
         0

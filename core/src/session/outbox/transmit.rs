@@ -231,6 +231,7 @@ impl Outbox {
                     id: entry.id,
                     number,
                     message: Arc::clone(message),
+                    is_within_share: false,
                 };
                 self.transmit_value(value, now.get(), out, sent)?;
             }

@@ -99,11 +99,9 @@ impl Link {
             count += 1;
             let mut bytes = frame.len();
             // A ping can't be read before the rest of its TLS record has arrived.
-            if count > 1
-                && let Some((ping_bytes, ping)) = self.buffered.back_mut()
-                && ping[0] == 0x89
-            {
-                let in_record = bytes.min(16 << 10);
+            let mut of_write = self.buffered.iter_mut().rev().take(count - 1);
+            if let Some((ping_bytes, _)) = of_write.find(|(_, frame)| frame[0] == 0x89) {
+                let in_record = bytes.min((16_usize << 10).saturating_sub(*ping_bytes));
                 *ping_bytes += in_record;
                 bytes -= in_record;
             }
@@ -236,6 +234,24 @@ fn a_chat_that_overloads_the_link_stops_no_tile() {
             link.arrivals["chat"].len()
         );
     }
+}
+
+#[test]
+fn pacing_leaves_the_link_to_a_chat_that_just_fits() {
+    let mut link = Link::new(SLOW_BYTES_PER_MS);
+    let busy = |link: &mut Link| {
+        link.publish(0, 300);
+        (0..3).for_each(|_| link.chat(800));
+    };
+    link.round_trip_ms = 200;
+    link.chat(50_000);
+    link.run(120, 200, busy);
+    link.run(20, 200, busy);
+    assert!(
+        link.slowest_chat_ms() <= 3_000,
+        "{}",
+        link.slowest_chat_ms()
+    );
 }
 
 #[test]

@@ -46,6 +46,9 @@ pub(super) struct Value {
     /// The delivery number.
     pub number: u64,
     pub message: Arc<SharedMessage>,
+    /// True for a spare that is part of the values' share beside ordinary messages. It waits for no pong, which would
+    /// leave the link idle, and so take bandwidth from those messages.
+    pub is_within_share: bool,
 }
 
 /// The total sizes of some values that were sent as deltas, without frame headers.
@@ -249,7 +252,7 @@ impl Outbox {
         // While the socket is not read, its pongs can't arrive.
         let is_paced = self.socket.closing.is_none() && self.is_within_request_limits();
         let values = self.socket.values.get_or_insert_default();
-        let must_wait = is_paced && values.pacer.must_wait(now);
+        let must_wait = is_paced && !value.is_within_share && values.pacer.must_wait(now);
         values.ping_if_due(now, out, sent);
         if must_wait {
             return Err(Wait::Pong);

@@ -74,14 +74,16 @@ impl Turns {
     /// Fixes a waiting spare, if it is the first or the credit suffices. Returns true in that case.
     fn try_fix(&mut self, number: u64) -> bool {
         let is_first = self.first().is_some_and(|first| first.number == number);
-        let cost_bytes = match self.spares.get(&number) {
-            Some(spare) if !is_first => ORDINARY_BYTES_PER_FIXED * link_bytes(&spare.message),
-            _ => 0,
+        let Some(spare) = self.spares.get_mut(&number) else {
+            return false;
         };
-        if self.credit_bytes < cost_bytes {
+        let cost_bytes = ORDINARY_BYTES_PER_FIXED * link_bytes(&spare.message);
+        if let Some(rest_bytes) = self.credit_bytes.checked_sub(cost_bytes) {
+            self.credit_bytes = rest_bytes;
+            spare.is_within_share = true;
+        } else if !is_first {
             return false;
         }
-        self.credit_bytes -= cost_bytes;
         self.fix(number);
         true
     }
