@@ -128,8 +128,15 @@ impl Outbox {
         }
         self.drop_written();
         let mut wait = Wait::Delivery;
+        let format = self.format();
+        let may_have_spares = self.socket.values.is_some();
         while out.len() < budget_bytes {
-            let number = self.next_number();
+            let cursor_number = self.cursor_number();
+            let number = if may_have_spares {
+                self.next_number()
+            } else {
+                cursor_number
+            };
             let passed = if skips_messages { u64::MAX } else { number };
             if let Some(reply) = self.socket.replies.next_due(passed) {
                 match reply {
@@ -158,10 +165,10 @@ impl Outbox {
             if self.resume_check.is_some() && self.should_withhold_next(now.get()) {
                 break;
             }
-            let result = if number < self.cursor_number() {
+            let result = if number < cursor_number {
                 self.transmit_spare(now.get(), out, sent)
             } else {
-                self.transmit_entry(number, now, out, sent)
+                self.transmit_entry(number, format, now, out, sent)
             };
             if let Err(reason) = result {
                 wait = reason;
@@ -209,12 +216,14 @@ impl Outbox {
     fn transmit_entry(
         &mut self,
         number: u64,
+        format: Format,
         now: impl CurrentTime,
         out: &mut BytesMut,
         sent: &mut Vec<SentItem>,
     ) -> Result<(), Wait> {
-        let entry = self.entries.get(self.socket.cursor).ok_or(Wait::Delivery)?;
-        let format = self.format();
+        let Some(entry) = self.entries.get(self.socket.cursor) else {
+            return Err(Wait::Delivery);
+        };
         match entry.message {
             None => self.socket.cursor = self.entries.end_of_run(self.socket.cursor) - 1,
             Some(message) if format.is_reliable && message.is_expired(now) => {
@@ -342,7 +351,8 @@ impl Outbox {
     /// writer must call [`Outbox::transmit`] then, even if it is not woken.
     #[inline]
     pub fn withheld_until(&self) -> Option<Time> {
-        if !self.has_unsent() {
+        let may_wait = self.resume_check.is_some() || self.socket.values.is_some();
+        if !may_wait || !self.has_unsent() {
             return None;
         }
         let checked_until = self
@@ -453,7 +463,7 @@ impl Outbox {
     /// Returns true if an entry or a spare has yet to be transmitted.
     #[inline]
     pub(super) fn has_unsent(&self) -> bool {
-        self.next_number() < self.delivery_count
+        self.socket.cursor < self.entries.len() || self.due_spare().is_some()
     }
 
     /// Returns the delivery number of the next spare or entry to transmit.
