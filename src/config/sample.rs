@@ -218,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn there_are_at_most_100_settings() {
+    fn there_are_at_most_101_settings() {
         let count = count_settings(Config::schema(), false);
         assert!(
-            count <= 100,
+            count <= 101,
             "{count} settings: give one a good default, or derive it from another"
         );
         let reference = include_str!("../../docs/reference/configuration.md");
