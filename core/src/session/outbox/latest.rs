@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::values::{Key, Value};
+use super::shared_message::Key;
+use super::values::Value;
 use super::{Outbox, SharedMessage};
 use crate::log::{LatestPublisher, StoredLatest};
 use crate::wire::{SequenceId, allocation_bytes};

@@ -49,6 +49,7 @@ mod counts;
 mod deflated_bodies;
 mod deflation;
 mod entries;
+mod item;
 mod latest;
 mod notices;
 mod observer;
@@ -86,15 +87,16 @@ use socket::{PackedRequestLimits, Socket, Stage};
 
 pub use deflation::Deflation;
 pub use entries::DELIVERY_BYTES;
+pub use item::SentItem;
 pub use notices::MembershipChange;
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
-pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, SharedMessage};
+pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, DeltaTask, SharedMessage};
 pub use socket::{AttachId, CloseRequest, SocketTimes};
 pub use totals::{ClientState, SessionCounters, SessionTotals};
-pub use transmit::{ReaderEvent, SentItem, TransmitStatus};
-pub use values::{DeltaSizes, DeltaTask, PacingPing};
+pub use transmit::{ReaderEvent, TransmitStatus};
+pub use values::{DeltaSizes, PacingPing};
 
 /// An outbox shared by a hub and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;

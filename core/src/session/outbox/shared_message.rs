@@ -1,17 +1,26 @@
 //! Messages in memory, each shared by all its receivers, alone or in a burst.
 
+mod deltas;
+
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 
 use super::deflated_bodies::{DeflatedBodies, DeflatedSlot};
-use super::values::{Deltas, Key};
 use crate::log::{
     CurrentTime, HistoryMessage, LatestPublisher, MessageCheckpoint, MessageRef, Time,
 };
 use crate::session::MemoryBudget;
 use crate::wire::{
-    DeflatedBody, Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message,
+    DeflatedBody, Encoding, GroupName, Message, Sender, SharedBody, allocation_bytes,
+    encode_message,
 };
+
+pub(super) use deltas::Delta;
+pub use deltas::DeltaTask;
+use deltas::Deltas;
+
+/// Only `latest` messages with the same key replace each other.
+pub(super) type Key = (LatestPublisher, GroupName);
 
 /// A message and its expiry time. The message is encoded lazily, at most once per encoding: the wire format
 /// of a receiver, which is JSON, protobuf or raw.
@@ -123,7 +132,7 @@ impl SharedMessage {
     }
 
     /// Returns the deltas of a `latest` message.
-    pub(super) fn deltas(&self) -> Option<&Deltas> {
+    fn deltas(&self) -> Option<&Deltas> {
         Some(&self.latest.get()?.deltas)
     }
 

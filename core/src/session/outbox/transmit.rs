@@ -11,13 +11,14 @@ use std::task::{Poll, Waker};
 
 use bytes::BytesMut;
 
+use super::item::{Format, Item, SentItem, Wait, write_message, write_ping};
 use super::replies::ReplyContent;
-use super::values::{Format, Value};
+use super::values::Value;
 use super::{AttachId, CloseRequest, DeltaSizes, Outbox, SharedMessage};
 use crate::log::{CurrentTime, Time};
 use crate::wire::{
-    Close, CompressedSizes, Downstream, Encoding, GroupName, Opcode, SequenceId, UnwrittenBytes,
-    encode_downstream, write_frame_header,
+    Close, CompressedSizes, Downstream, Encoding, GroupName, SequenceId, UnwrittenBytes,
+    encode_downstream,
 };
 
 /// The writer's next step after [`Outbox::transmit`].
@@ -49,46 +50,6 @@ pub enum ReaderEvent {
     Message(Arc<SharedMessage>),
     /// The application has removed the session from these groups.
     Removed(Vec<GroupName>),
-}
-
-/// One reply or message in the output of `Outbox::transmit`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SentItem {
-    /// The end of the item's last frame, in bytes from the start of the output.
-    pub end: usize,
-    /// The sizes of a message that is sent compressed. They are empty for any other item.
-    pub compressed: CompressedSizes,
-    pub(super) item: Item,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Item {
-    Reply,
-    /// A message, with its delivery number.
-    Delivery(u64),
-    /// The same for a `latest` message, which may be a spare.
-    Value(u64),
-    PacingPing,
-}
-
-impl Item {
-    /// Returns the delivery number of a message.
-    fn number(self) -> Option<u64> {
-        match self {
-            Self::Delivery(number) | Self::Value(number) => Some(number),
-            Self::Reply | Self::PacingPing => None,
-        }
-    }
-}
-
-/// What the next message waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wait {
-    /// There is none yet.
-    Delivery,
-    Deflation,
-    Delta,
-    Pong,
 }
 
 impl Outbox {
@@ -522,29 +483,4 @@ impl Outbox {
         }
         self.shrink_if_empty();
     }
-}
-
-/// Appends a whole message, deflated if the socket takes that.
-#[inline(always)]
-pub(super) fn write_message(
-    message: &SharedMessage,
-    id: SequenceId,
-    format: Format,
-    out: &mut BytesMut,
-) -> Result<CompressedSizes, Wait> {
-    let id = format.is_reliable.then_some(id);
-    if format.has_compression {
-        match message.deflated_body(format.encoding) {
-            Poll::Pending => return Err(Wait::Deflation),
-            Poll::Ready(Some(deflated)) => return Ok(deflated.write_message(id, out)),
-            Poll::Ready(None) => {}
-        }
-    }
-    message.body(format.encoding).write_message(id, out);
-    Ok(CompressedSizes::default())
-}
-
-pub(super) fn write_ping(payload: &[u8], out: &mut BytesMut) {
-    write_frame_header(Opcode::Ping, payload.len(), out);
-    out.extend_from_slice(payload);
 }

@@ -578,7 +578,7 @@ impl World {
             &[SentItem {
                 end: 9,
                 compressed: Default::default(),
-                item: transmit::Item::Delivery(0),
+                item: item::Item::Delivery(0),
             }],
         );
     }

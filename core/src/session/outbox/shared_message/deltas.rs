@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::session::SharedMessage;
+use super::SharedMessage;
 use crate::session::outbox::shared_work::SharedWork;
 use crate::wire::{DeltaBody, Encoding, allocation_bytes};
 
@@ -23,20 +23,20 @@ const DELTA_BYTES: usize = size_of::<Delta>() + size_of::<SharedMessage>();
 
 /// The deltas of one value.
 #[derive(Debug, Default)]
-pub(in crate::session::outbox) struct Deltas {
+pub(super) struct Deltas {
     deltas: Mutex<Vec<Arc<Delta>>>,
     memory_bytes: AtomicUsize,
 }
 
 #[derive(Debug)]
-pub(super) struct Delta {
+pub(in crate::session::outbox) struct Delta {
     encoding: Encoding,
     base: Option<Weak<SharedMessage>>,
     body: SharedWork<DeltaBody>,
 }
 
 impl Deltas {
-    pub(in crate::session::outbox) fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.memory_bytes.load(Relaxed)
     }
 }
