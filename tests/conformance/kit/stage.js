@@ -83,9 +83,8 @@ export class Stage extends Trial {
       isConsumer: false,
       ...settings,
     });
-    const isAccepted = ({ status }) => status === 101;
     const first = await this.until("the client's first socket", () =>
-      this.tap.sockets.find(isAccepted),
+      this.tap.sockets.find(({ isAccepted }) => isAccepted),
     );
     const { subprotocol } = CODECS[protocol];
     assert.ok(
@@ -105,7 +104,7 @@ export class Stage extends Trial {
   /** The latest socket that the gateway has accepted, apart from those that delete a tombstone. */
   get socket() {
     return this.tap.sockets.findLast(
-      ({ status, query }) => status === 101 && !query.has("oncewire_tombstone"),
+      ({ isAccepted, query }) => isAccepted && !query.has("oncewire_tombstone"),
     );
   }
 

@@ -6,6 +6,7 @@ import { once } from "node:events";
 import http from "node:http";
 
 import { CODECS } from "./codecs.js";
+import { Upgrade } from "./upgrade.js";
 import {
   closeCodeOf,
   closePayloadOf,
@@ -36,9 +37,10 @@ export class Tap {
     });
     server.on("upgrade", (request, stream, head) => {
       stream.unshift(head);
-      const socket = new TappedSocket(tap, trial, request, stream);
+      const handshake = new Upgrade(request, stream, upstream);
+      const socket = new TappedSocket(tap, trial, handshake);
       tap.sockets.push(socket);
-      socket.begin(upstream, tap.onHandshake?.(socket));
+      socket.begin(tap.onHandshake?.(socket));
     });
     await once(server.listen(0, "127.0.0.1"), "listening");
     tap.address = `127.0.0.1:${server.address().port}`;
@@ -73,34 +75,36 @@ class TappedSocket {
   codec;
   /** The status of the handshake, once it has one. */
   status;
+  /** True once the gateway has accepted the handshake. */
+  isAccepted = false;
   /** By direction, the code of the close frame. */
   closeCodes = {};
   /** While this is true, nothing passes, not even the end of the socket. */
   isSilent = false;
   #tap;
   #trial;
-  #request;
+  #handshake;
   #name;
   #frames = [];
   #held;
   /** By direction, the stream that leads there. */
   #streams = {};
 
-  constructor(tap, trial, request, stream) {
+  constructor(tap, trial, handshake) {
     this.#tap = tap;
     this.#trial = trial;
-    this.#request = request;
+    this.#handshake = handshake;
     this.#name = `socket ${tap.sockets.length + 1}`;
-    this.#streams.down = stream.setNoDelay().on("error", () => {});
-    this.url = request.url;
-    this.query = new URL(request.url, "http://tap").searchParams;
+    this.#streams.down = handshake.stream;
+    this.url = handshake.request.url;
+    this.query = new URL(this.url, "http://tap").searchParams;
     /** The session that it resumes or has opened. */
     this.connectionId = this.query.get("awps_connection_id") ?? undefined;
     this.isResume = this.connectionId !== undefined;
   }
 
   get isOpen() {
-    return this.status === 101 && this.#streams.down.writable;
+    return this.isAccepted && this.#streams.down.writable;
   }
 
   frames(name) {
@@ -110,16 +114,18 @@ class TappedSocket {
   }
 
   /** `refusal` is what `Tap.onHandshake` has returned. */
-  begin(upstream, refusal) {
-    const { url, headers } = this.#request;
-    this.#note(`→ GET ${showUrl(url)} (${headers["sec-websocket-protocol"]})`);
-    if (refusal === undefined) return this.#dial(upstream);
+  begin(refusal) {
+    const handshake = this.#handshake;
+    const { request, subprotocol } = handshake;
+    this.#note(`→ ${request.method} ${showUrl(this.url)} (${subprotocol})`);
+    if (refusal === undefined) {
+      return handshake.dial((answer) => this.#onAnswer(answer));
+    }
     this.#note(`← ${refusal}, by the kit`);
-    if (refusal === "reset") this.#streams.down.resetAndDestroy();
+    if (refusal === "reset") handshake.reset();
     if (typeof refusal !== "number") return;
     this.status = refusal;
-    const fields = ["content-length", 0, "connection", "close"];
-    this.#streams.down.end(headOf(refusal, fields));
+    handshake.refuse(refusal);
   }
 
   /** Sends frames to the client in one write, as if from the gateway. */
@@ -164,34 +170,17 @@ class TappedSocket {
     for (const stream of Object.values(this.#streams)) stream.destroy();
   }
 
-  #dial(upstream) {
-    const client = this.#streams.down;
-    const headers = { ...this.#request.headers };
-    delete headers["sec-websocket-extensions"];
-    const url = `http://${upstream}${this.#request.url}`;
-    const request = http.get(url, { agent: false, headers });
-    request.on("error", () => client.destroy());
-    request.on("response", (response) => {
-      this.#answer(response);
-      response.pipe(client);
-    });
-    request.on("upgrade", (response, gateway, head) => {
-      gateway.unshift(head);
-      this.#streams.up = gateway.setNoDelay().on("error", () => {});
-      if (client.destroyed) return gateway.destroy();
-      this.#answer(response);
-      this.#forward(client, "up");
-      this.#forward(gateway, "down");
-    });
-  }
-
-  #answer({ statusCode, headers, rawHeaders }) {
-    this.status = statusCode;
+  #onAnswer({ status, subprotocol, gateway }) {
+    this.status = status;
+    this.#note(`← ${status}`);
+    if (!gateway) return;
+    this.isAccepted = true;
     this.codec = Object.values(CODECS).find(
-      ({ subprotocol }) => subprotocol === headers["sec-websocket-protocol"],
+      (codec) => codec.subprotocol === subprotocol,
     );
-    this.#note(`← ${statusCode}`);
-    this.#streams.down.write(headOf(statusCode, rawHeaders));
+    this.#streams.up = gateway;
+    this.#forward(this.#streams.down, "up");
+    this.#forward(gateway, "down");
   }
 
   #forward(from, direction) {
@@ -244,15 +233,6 @@ class TappedSocket {
   #note(text) {
     this.#trial.note(`${this.#name} ${text}`);
   }
-}
-
-/** `fields` has each header's name, and then its value. */
-function headOf(status, fields) {
-  let head = `HTTP/1.1 ${status} ${http.STATUS_CODES[status]}\r\n`;
-  for (let index = 0; index < fields.length; index += 2) {
-    head += `${fields[index]}: ${fields[index + 1]}\r\n`;
-  }
-  return `${head}\r\n`;
 }
 
 /** Shortens the URL's tokens, for a trace. */
