@@ -16,6 +16,7 @@ class Relay:
     """`loses(frame)` sees the JSON frames of both directions, and `frames` records them.
 
     If `answer(request_line)` returns bytes, the handshake gets those instead of the gateway.
+    The gateway gets `rewrite(head)` in place of the handshake's head.
     A client's frame above `frame_bytes_max` is answered with the close code 1009.
     """
 
@@ -49,6 +50,7 @@ class Relay:
     def heal(self):
         self.go_offline()
         self.loses = lambda frame: False
+        self.rewrite = lambda head: head
         self.answer = lambda request_line: None
 
     def close(self):
@@ -71,7 +73,7 @@ class Relay:
                 client.sendall(answer)
             else:
                 server = socket.create_connection(("127.0.0.1", self._gateway_port))
-                server.sendall(head)
+                server.sendall(self.rewrite(head))
                 threading.Thread(
                     target=self._pass_down, args=[server, client], daemon=True
                 ).start()

@@ -7,7 +7,12 @@ import logging
 import re
 from collections.abc import Awaitable, Callable
 
-from websockets.exceptions import ConnectionClosed, InvalidMessage, InvalidStatus
+from websockets.exceptions import (
+    ConnectionClosed,
+    InvalidMessage,
+    InvalidProxyStatus,
+    InvalidStatus,
+)
 
 from .._errors import CODE_PREFIXES, AccessDenied, Unauthorized, Unavailable
 from .._long_url import URL_BYTES_MAX, describe_long_url
@@ -15,7 +20,7 @@ from .._message import from_json
 from .engine import Engine
 from .helpers import log_later
 from .renewal import TRIES_MAX, Offer, Pace, Refreshes
-from .socket import PING, RESPONSE_TICKS, Socket, Watchdog, dial
+from .socket import MAY_BLOCK, PING, RESPONSE_TICKS, Socket, Watchdog, dial
 from .wire import ClientUrl, Frame, backoff
 
 CLOSE_NORMAL = 1000
@@ -23,6 +28,9 @@ CLOSE_FOR_BAD_FRAME = (1003, 1007, 1009)
 CLOSE_SESSION_ENDED = 1008
 CLOSE_TO_RESUME = 4000
 CLOSE_TOKEN_REFUSED = 4001
+# The statuses with which proxies refuse an upgrade. Others, such as 404 and 502, are
+# more likely an outage.
+BLOCKING_STATUSES = (200, 400, 403, 405, 426, 501)
 
 # The time for `get_url` and for a handshake, as multiples of `response_seconds`. The
 # first resume gets less, so that a second one can arrive before the session expires.
@@ -84,6 +92,8 @@ class Link:
                 raise
             except InvalidStatus as error:
                 self._on_status(error)
+            except InvalidProxyStatus as error:
+                self._report_foreign(error.response.status_code)
             except InvalidMessage:
                 self._report("the handshake got no valid HTTP response")
             except (OSError, ImportError) as error:
@@ -339,16 +349,25 @@ class Link:
         codes = error.response.headers.get_all("x-ms-error-code")
         if not any(code.startswith(CODE_PREFIXES) for code in codes):
             # For example, a proxy answers 404 while the gateway is being replaced.
-            self._report(f"status {status}, which is not a gateway's")
+            self._report_foreign(status)
             if status in (401, 403) and not (self._offer and self._offer.is_due):
                 # The URL may have a ticket for the proxy, which has expired.
                 self._url = None
+        elif status == 400 and "Sec-WebSocket-Version" in error.response.headers:
+            # The URL is good, and works again once the device is in another network.
+            self._report("a proxy blocks WebSockets: it removes the header Upgrade")
         elif 400 <= status < 500 and status not in (408, 429):
             # The body names the cause, such as the gateway's time for an expired token.
             cause = error.response.body.decode(errors="replace").strip()
             self._on_refusal(f"status {status}: {cause.removesuffix('.')}")
         else:
             self._report(f"status {status}")
+
+    def _report_foreign(self, status: int) -> None:
+        problem = f"status {status}, which is not a gateway's"
+        if status in BLOCKING_STATUSES:
+            problem += f": {MAY_BLOCK}, or the endpoint URL is wrong"
+        self._report(problem)
 
     def _on_refusal(self, reason: str) -> None:
         text = f"The gateway refuses the URL: {reason}."

@@ -20,6 +20,7 @@ PING = b'{"type":"ping"}'
 # After this time, the host's next address is tried too, as RFC 8305 recommends.
 NEXT_ADDRESS_SECONDS = 0.25
 READ_BYTES = 256 * 1024
+MAY_BLOCK = "a proxy may block WebSockets"
 
 # The ticks in `response_seconds`.
 RESPONSE_TICKS = 5
@@ -61,7 +62,14 @@ async def dial(address: str, seconds: float) -> Socket:
     if address.startswith("wss:") and host.endswith("."):
         # A certificate has the name without the dot.
         options["server_hostname"] = host.rstrip(".")
-    socket = await connect(
+    is_accepted = False
+
+    def on_accepted(*arguments: Any, **keywords: Any) -> Socket:
+        nonlocal is_accepted
+        is_accepted = True
+        return Socket(*arguments, **keywords)
+
+    connecting = connect(
         address,
         # True stands for the proxy that the environment names.
         proxy=None if is_loopback(host) else True,
@@ -74,10 +82,17 @@ async def dial(address: str, seconds: float) -> Socket:
         # If the client refused a large message, each resume would bring it again.
         max_size=None,
         logger=_library_log,
-        create_connection=Socket,
+        create_connection=cast(type[Socket], on_accepted),
         **options,
     )
-    return cast(Socket, socket)
+    try:
+        return cast(Socket, await connecting)
+    except TimeoutError:
+        if not is_accepted:
+            raise
+    raise TimeoutError(
+        f"the upgrade got no response: {MAY_BLOCK}, or the gateway is overloaded"
+    )
 
 
 class Watchdog:
