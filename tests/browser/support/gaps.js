@@ -160,7 +160,7 @@ function startFollowing({ url, token }) {
       this.addEventListener("start", () => seen.push("start"));
     }
   };
-  follow(
+  globalThis.stopFollowing = follow(
     url,
     async () => token,
     ({ data }) => seen.push(data),
@@ -171,14 +171,51 @@ function startFollowing({ url, token }) {
 async function reopenBeforeFirstMessage(scene) {
   const content = docsPage("docs/guides/sse.md").block("js");
   await scene.tab.addScriptTag({ content });
-  await scene.tab.evaluate(startFollowing, await scene.events());
+  const { url, token } = await scene.events();
+  await scene.tab.evaluate(startFollowing, { url: `${url}?rewind=20`, token });
   await scene.seenThrough("start");
   await scene.tab.evaluate(() => source.close());
-  // More than the guide's rewind.
+  // More than the rewind.
   const texts = Array.from({ length: 25 }, (_, index) => `${index}`);
   await scene.publish(...texts);
   await scene.tab.evaluate(() => source.dispatchEvent(new Event("error")));
   assert.deepEqual(await scene.seenThrough("24"), ["start", "start", ...texts]);
+}
+
+async function followWithoutRewind(scene) {
+  const content = docsPage("docs/guides/sse.md").block("js");
+  await scene.tab.addScriptTag({ content });
+  await scene.publish("old");
+  await scene.tab.evaluate(startFollowing, await scene.events());
+  await scene.seenThrough("start");
+  await scene.publish("new");
+  assert.deepEqual(await scene.seenThrough("new"), ["start", "new"]);
+
+  await scene.tab.evaluate(() => stopFollowing());
+  await scene.hasMembers(0);
+}
+
+/** Runs in the page. Stops while `getToken` is pending, and returns the number of `EventSource`s that were opened. */
+async function stopBeforeToken({ url, token }) {
+  let opened = 0;
+  globalThis.EventSource = class extends EventSource {
+    constructor(address) {
+      super(address);
+      opened += 1;
+    }
+  };
+  const pending = Promise.resolve(token);
+  const stop = follow(url, () => pending);
+  stop();
+  await pending;
+  return opened;
+}
+
+async function stopWhileOpening(scene) {
+  const content = docsPage("docs/guides/sse.md").block("js");
+  await scene.tab.addScriptTag({ content });
+  const events = await scene.events();
+  assert.equal(await scene.tab.evaluate(stopBeforeToken, events), 0);
 }
 
 /** Runs in the page. */
@@ -311,6 +348,10 @@ const CASES = {
     missExcludedAndRemoval,
   "the guide's follow() continues from the event `start`":
     reopenBeforeFirstMessage,
+  "the guide's follow() rewinds only on request, and can be stopped":
+    followWithoutRewind,
+  "the guide's follow() can be stopped while it waits for a token":
+    stopWhileOpening,
   "what a page publishes in `beforeunload` arrives": publishBeforeUnload,
   "opening a group at each `connected` causes one warning":
     warnOfDoubledHandles,

@@ -82,7 +82,7 @@ test("EventSource gets the exact text of an answer while the gateway is killed a
         return token;
       };
       follow(
-        url,
+        `${url}?rewind=20`,
         getToken,
         ({ data }) => (globalThis.text += data),
         () => (globalThis.text += "GAP"),
