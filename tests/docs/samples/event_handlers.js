@@ -2,7 +2,11 @@
  * The samples of the guides to presence and event handlers.
  */
 import assert from "node:assert/strict";
+import { createHmac } from "node:crypto";
+import { once } from "node:events";
 import { readFile } from "node:fs/promises";
+import http from "node:http";
+import { text as readText } from "node:stream/consumers";
 import { test } from "node:test";
 
 import { Client, clientUrl } from "../../tools/js/client.js";
@@ -121,6 +125,74 @@ test("the webhook for disconnects is called for each session", async (t) => {
   }
   const visit = ["ada has connected", "ada has disconnected"];
   assert.deepEqual(handler.lines, ["listening", ...visit, ...visit]);
+});
+
+/** Starts a webhook that accepts everything. Returns its origin, and the last request for each path. */
+async function startRecorder(t) {
+  const requests = new Map();
+  const server = http.createServer(async (request, response) => {
+    const { method, url, httpVersion, headers } = request;
+    const line = `${method} ${url} HTTP/${httpVersion}`;
+    requests.set(url, { line, headers, body: await readText(request) });
+    response.writeHead(204, { "webhook-allowed-origin": "*" }).end();
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  return { origin: `http://127.0.0.1:${server.address().port}`, requests };
+}
+
+/** Fails unless a request equals the page's text, in which "…" stands for the rest of a value. */
+function assertShown(request, shown) {
+  const [head, body] = shown.trim().split("\n\n");
+  const [line, ...fields] = head.split("\n");
+  assert.equal(request.line, line);
+  assert.equal(request.body, body);
+  const names = ["accept", "content-length", "host"];
+  for (const field of fields) {
+    const [name, value] = field.split(": ");
+    const pattern = RegExp.escape(value).replace("…", ".+");
+    assert.match(request.headers[name.toLowerCase()], RegExp(`^${pattern}$`));
+    names.push(name.toLowerCase());
+  }
+  assert.deepEqual(Object.keys(request.headers).toSorted(), names.toSorted());
+}
+
+test("a webhook's raw request is as the guide shows it", async (t) => {
+  const { origin, requests } = await startRecorder(t);
+  const toml = HANDLERS.block("toml", "HOOK_TOKEN");
+  const gateway = await Gateway.start(t, {
+    env: { HOOK_TOKEN: "the-token-of-this-test" },
+    toml: `${toml.replace("https://app.example.com", origin)}
+      group_presence_events = ["joined"]`,
+  });
+  const claims = { userId: "ada", groups: ["lobby"] };
+  const url = await clientUrl(gateway.endpoint, claims);
+  const client = await JsonClient.connect(t, url);
+  const data = { dataType: "json", data: { tea: 2 } };
+  client.send({ type: "event", event: "order", ackId: 1, ...data });
+  assert.equal((await client.ack(1)).success, true);
+  await client.close();
+  const requestOf = (event) =>
+    until(event, () => requests.get(`/hooks/chat/${event}`));
+
+  const order = await requestOf("order");
+  assertShown(order, HANDLERS.block("http"));
+  const mac = createHmac("sha256", gateway.accessKey)
+    .update(order.headers["ce-connectionid"])
+    .digest("hex");
+  assert.equal(order.headers["ce-signature"].split(",")[0], `sha256=${mac}`);
+
+  const properties = {
+    "sys.connect": "claims query headers subprotocols clientCertificates",
+    "sys.connected": "",
+    "sys.disconnected": "reason",
+    "gp.joined": "group",
+  };
+  for (const [type, names] of Object.entries(properties)) {
+    const { headers, body } = await requestOf(type.split(".")[1]);
+    assert.equal(headers["ce-type"], `azure.webpubsub.${type}`);
+    assert.equal(Object.keys(JSON.parse(body)).join(" "), names);
+  }
 });
 
 test("the guide to event handlers shows the example's check of the token", async () => {
