@@ -65,6 +65,28 @@ test("the samples for ordered, delayed and rate-limited jobs do what the page sa
   assert.deepEqual([delaySeconds, waiting], [900, 6]);
 });
 
+test("the sample for scheduled jobs runs a job that is due, and puts off a later one", async (t) => {
+  const { reader, env } = await withOurClients(t);
+  const guide = page("docs/guides/job-timing.md");
+  await reader.paste("reminders.py", guide.block("python", "job.release"));
+  const worker = reader.run("python reminders.py", { env });
+  await worker.printed(/^tea is ready$/);
+
+  // Further away than one release can delay a job.
+  const due = Date.now() / 1000 + 2 * 86400;
+  const job = JSON.stringify({ text: "too early", due });
+  await reader.run(`oncewire send reminders --type json '${job}'`).done();
+  await until("the release", async () => {
+    const status = await reader
+      .run("oncewire subscription show reminders --json")
+      .done();
+    return JSON.parse(status).delayed === 1;
+  });
+  assert.deepEqual(worker.lines, ["tea is ready"]);
+  // A refused release would have been logged as a failed attempt.
+  assert.deepEqual(worker.errors, []);
+});
+
 test("two replicas of the sample for a repeated job queue each tick once", async (t) => {
   const { reader, env } = await withOurClients(t);
   const guide = page("docs/guides/job-timing.md");
