@@ -89,6 +89,16 @@ export class OncewireClient {
   }
 
   /**
+   * What carries the client's messages: `"websocket"`, or `"http"` for long
+   * polling. While the client is not connected, this is the last transport that
+   * has worked, or else the first that it tries. See
+   * {@link ClientOptions.transport | the option `transport`}.
+   */
+  get transport(): Api.Transport {
+    return this.#parts.connection.transport;
+  }
+
+  /**
    * The id of the session, which stays the same while the client reconnects. It
    * is `undefined` while the client has no session.
    */
@@ -152,6 +162,9 @@ export class OncewireClient {
    * - {@link StoreError} if the client's store is unusable.
    * - {@link HandshakeError} if the gateway refuses the URL. In a browser,
    *   `start` keeps trying instead.
+   * - `Error` if the gateway is up, but no allowed
+   *   {@link ClientOptions.transport | transport} reaches it. In a browser,
+   *   `start` keeps trying here too.
    * - {@link AccessDeniedError} if `getUrl` denies access.
    * - `TypeError` if `getUrl` or `watermark` returns something invalid.
    * - The error that `getUrl` has thrown, if an invalid URL caused that error.

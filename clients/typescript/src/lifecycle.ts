@@ -254,6 +254,7 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
     if (!this.parts.settings.store.isVolatile) return;
     const isShown = globalThis.document?.visibilityState === "visible";
     const lastEvent = isShown ? "visibilitychange" : "pagehide";
+    this.parts.connection.cork();
     const hangUp = () => this.parts.connection.hangUp();
     globalThis.addEventListener(lastEvent, hangUp, { once: true });
   };
@@ -442,7 +443,7 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
   // URLs and tokens that fail
 
   /** Tells the application of a failure that more attempts may not mend. */
-  onRefused(error: HandshakeError): void {
+  onRefused(error: Error): void {
     this.parts.refreshes.fail(error);
     if (this.#hasAttached || isPage()) this.parts.events.emit("error", error);
     else this.#started.reject(error);

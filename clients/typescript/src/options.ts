@@ -2,6 +2,7 @@
 import type { Gap } from "./groups/gaps.js";
 import type { Backlog, Message } from "./groups/inbox.js";
 import type { JoinResult } from "./groups/join.js";
+import type { Transport } from "./link/race.js";
 import type { UrlResult } from "./link/token_route.js";
 import type {
   MessageOptions,
@@ -24,6 +25,7 @@ export type {
   MessageOptions,
   StateOption,
   StreamOptions,
+  Transport,
   UrlResult,
 };
 
@@ -105,6 +107,32 @@ export interface ClientOptions {
    * with which it began.
    */
   protocol?: "json" | "protobuf";
+  /**
+   * How the client reaches the gateway. All features and guarantees are the same
+   * on both transports.
+   *
+   * - `"auto"`, the default: a WebSocket, or HTTP long polling while a proxy or
+   *   firewall blocks WebSockets. On HTTP, the client checks for WebSockets after
+   *   10 seconds, and then less often, up to every 5 minutes. These times are
+   *   proportional to `responseTimeoutMs`.
+   * - `"websocket"` or `"http"`: only that transport.
+   *
+   * If the gateway is up, but no allowed transport reaches it, the client emits
+   * one `error` and keeps trying. In Node.js, a pending `start` rejects instead.
+   *
+   * Long polling differs from a WebSocket in these ways:
+   *
+   * - A Content Security Policy must allow the gateway's `https:` address in
+   *   `connect-src`.
+   * - Messages are not compressed.
+   * - Your `connect` handler (webhook) gets cookies only from a page on the
+   *   gateway's own host, in `public_urls` or in `allowed_origins`.
+   * - A tab that the browser has frozen can't answer the gateway's pings. So its
+   *   connection drops, and its session may expire.
+   * - In a browser, three clients of an origin can wait for a gateway's messages.
+   *   Further clients ask twice a second, as do all on a page without https.
+   */
+  transport?: Transport | "auto";
   /**
    * How quickly the client detects a dead connection, in milliseconds. The
    * default is 5,000.
@@ -362,8 +390,9 @@ export type FrameEvent =
  *
  * - `idle`: you have not called `start` yet.
  * - `connecting`: the client is trying to connect for the first time.
- * - `connected`: the client has an open WebSocket. The status stays `connected`
- *   for up to 2 seconds while a token refresh replaces the WebSocket.
+ * - `connected`: the client has an open WebSocket, or is long polling. The status
+ *   stays `connected` for up to 2 seconds while a token refresh or a return to
+ *   WebSockets replaces the connection.
  * - `reconnecting`: the connection has dropped, and the client is trying to
  *   connect again.
  * - `closed`: the client has stopped, after `close`, `suspend`, a failed
@@ -461,6 +490,8 @@ export interface ClientEvents {
    *   network.
    * - A job's handler is still running after its lease has ended.
    * - A URL of more than 8 KiB keeps failing to connect.
+   * - The gateway is up, but no allowed
+   *   {@link ClientOptions.transport | transport} reaches it.
    * - The client takes no more messages for now, because 60,000 messages or
    *   64 MiB are unprocessed.
    *

@@ -32,7 +32,7 @@ export interface PartsOwner {
   onResumed(): void;
   onFrame(frame: Downstream, bytes: number): void;
   onSocketEnd(end: SocketEnd): void;
-  onRefused(error: HandshakeError): void;
+  onRefused(error: Error): void;
   onUrlError(error: Error): void;
   onInvalidUrl(error: unknown): void;
   onForeignUrl(): void;
@@ -131,11 +131,13 @@ export class Parts {
       onEnd: (end) => this.#owner.onSocketEnd(end),
       onSwapFailed: (end) => this.renewal.onSwapFailed(end),
       onError: (error) => this.#owner.onUrlError(error),
+      onStuck: (error) => this.#owner.onRefused(error),
       ageRequests: () => this.requests.age(),
       isRepeating: () => this.requests.isRepeating,
       largestBytes: () => this.requests.largestBytes,
     };
-    return new Connection(owner, this.settings.responseTimeoutMs);
+    const { responseTimeoutMs, transport } = this.settings;
+    return new Connection(owner, responseTimeoutMs, transport);
   }
 
   #newGroups(): Groups {

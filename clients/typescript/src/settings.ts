@@ -22,6 +22,7 @@ export function settingsOf(options: ClientOptions): Settings {
     "acknowledge",
     "maxOutstanding",
     "protocol",
+    "transport",
     "responseTimeoutMs",
   ]);
   const {
@@ -31,6 +32,7 @@ export function settingsOf(options: ClientOptions): Settings {
     acknowledge = "received",
     maxOutstanding = 100,
     protocol = "json",
+    transport = "auto",
     responseTimeoutMs = 5_000,
   } = options;
   expect(typeof getUrl === "function", "getUrl must be a function");
@@ -56,6 +58,10 @@ export function settingsOf(options: ClientOptions): Settings {
     'protocol must be "json" or "protobuf"',
   );
   expect(
+    ["auto", "websocket", "http"].includes(transport),
+    'transport must be "auto", "websocket" or "http"',
+  );
+  expect(
     responseTimeoutMs > 0 && responseTimeoutMs < 2 ** 31,
     "responseTimeoutMs must be positive",
   );
@@ -67,6 +73,7 @@ export function settingsOf(options: ClientOptions): Settings {
     acknowledge,
     maxOutstanding,
     protocol,
+    transport,
     responseTimeoutMs,
   };
 }

@@ -264,8 +264,9 @@ export class MessagesDroppedError extends Error {
  * The gateway has refused the URL that `getUrl` returned, for example because
  * the token is invalid.
  *
- * Browsers hide the HTTP status when a new session is refused. So in a browser,
- * this error occurs only for a token refresh, with the status 401.
+ * Browsers hide the HTTP status when a WebSocket is refused. So in a browser,
+ * this error occurs only for a token refresh, with the status 401, or with the
+ * transport `"http"`.
  *
  * @example
  * ```ts

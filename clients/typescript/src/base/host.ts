@@ -16,6 +16,11 @@ const decoder =
  */
 const NodeBuffer = globalThis.Buffer as typeof Buffer | undefined;
 
+/** Whether this runs in a page, or in a browser's worker. */
+export function isBrowser(): boolean {
+  return "document" in globalThis || "importScripts" in globalThis;
+}
+
 /** Half of a surrogate pair becomes U+FFFD. */
 export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
   if (encoder) return encoder.encode(text);

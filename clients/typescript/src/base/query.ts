@@ -26,6 +26,11 @@ export function withParameters(
   return `${url.split("?")[0]}?${pairs.join("&")}`;
 }
 
+/** Returns the HTTP form of a socket's URL, without the query and its tokens. */
+export function httpUrlOf(socketUrl: string): string {
+  return socketUrl.split("?")[0]!.replace(/^ws/, "http");
+}
+
 function pairsOf(url: string): string[] {
   const start = url.indexOf("?");
   if (start < 0) return [];

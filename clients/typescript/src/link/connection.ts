@@ -2,8 +2,6 @@
  * Keeps one working socket to the gateway: it dials, notices a dead socket, and
  * dials again. For a renewal, it opens a second socket that replaces the first.
  */
-import { openSocket } from "#open_socket";
-
 import { backoff, deferred, ignore, within } from "../base/async.js";
 import { withParameters } from "../base/query.js";
 import { Bases, isDelta } from "../wire/deltas.js";
@@ -21,10 +19,13 @@ import {
   CLOSE_NORMAL,
   CLOSE_SESSION_ENDED,
   CLOSE_TO_RESUME,
+  CLOSE_TOKEN_REFUSED,
   type Socket,
 } from "../wire/socket.js";
+import { Fallback } from "./fallback.js";
 import { LongUrls } from "./long_urls.js";
 import { Probe } from "./probe.js";
+import { OPENERS, Race, type Transport } from "./race.js";
 import {
   type Patience,
   TICKS_PER_TIMEOUT,
@@ -58,6 +59,8 @@ const CONNECT_TICKS = 6 * TICKS_PER_TIMEOUT;
  * longer, up to `CONNECT_TICKS`.
  */
 const RESUME_TICKS = 2 * TICKS_PER_TIMEOUT;
+/** A WebSocket without a frame for this long may be blocked. */
+const SLOW_TICKS = 3;
 
 /** Where to connect. */
 export interface Target {
@@ -92,12 +95,18 @@ export interface ConnectionOwner extends WatchedRequests {
   onSwapFailed(end: SocketEnd): void;
   /** An attempt has no URL or one that may be too long, or a delta is bad. */
   onError(error: Error): void;
+  /** The gateway is up, but no allowed transport reaches it. */
+  onStuck(error: Error): void;
 }
 
 /** One socket, from the decision to dial until its end. */
 interface Attempt extends Pick<Target, "codec" | "isResume"> {
-  socket?: Socket;
+  socket?: Race;
   isOpen?: boolean;
+  /** True once any frame has arrived, even a farewell. */
+  isAnswered?: boolean;
+  /** True for the second socket of a swap from HTTP back to WebSockets. */
+  readonly isReturn: boolean;
   isConfirmed: boolean;
   /** The reason in the gateway's `disconnected` message. */
   farewell?: string;
@@ -111,6 +120,7 @@ export class Connection {
   readonly #owner: ConnectionOwner;
   readonly #timeoutMs: number;
   readonly #probe: Probe;
+  readonly #fallback: Fallback;
   readonly #longUrls = new LongUrls();
   #attempt: Attempt | undefined;
   /** The second socket of a swap, until its first frame or the first's end. */
@@ -132,10 +142,23 @@ export class Connection {
   #takesDeltas = true;
   #onClosed: (() => void) | undefined;
 
-  constructor(owner: ConnectionOwner, responseTimeoutMs: number) {
+  constructor(
+    owner: ConnectionOwner,
+    responseTimeoutMs: number,
+    transport: Transport | "auto",
+  ) {
     this.#owner = owner;
     this.#timeoutMs = responseTimeoutMs;
     this.#probe = new Probe(responseTimeoutMs);
+    this.#fallback = new Fallback(transport, responseTimeoutMs, this.#probe, {
+      onBlocked: () => this.#onBlocked(),
+      onUnblocked: () => this.#onUnblocked(),
+      onStuck: (error) => owner.onStuck(error),
+    });
+  }
+
+  get transport(): Transport {
+    return this.#fallback.current;
   }
 
   /** True if the gateway may have moved the session to the second socket. */
@@ -166,6 +189,7 @@ export class Connection {
     globalThis.removeEventListener?.("online", this.#onOnline);
     globalThis.document?.removeEventListener?.(VISIBILITY, this.#onVisibility);
     this.#probe.stop();
+    this.#fallback.stop();
     this.#closeAbandoned();
     this.#cancelSwap();
     const attempt = this.#attempt;
@@ -179,6 +203,11 @@ export class Connection {
       attempt.socket.terminate();
     }
     this.#attempt = undefined;
+  }
+
+  /** Lets the frames from now on travel with those of `hangUp`. */
+  cork(): void {
+    this.#attempt?.socket?.cork();
   }
 
   /**
@@ -224,7 +253,7 @@ export class Connection {
   ): Promise<number | undefined> {
     const closed = deferred<number>();
     try {
-      const socket = openSocket(url, codec.subprotocol, {
+      const socket = OPENERS[this.#fallback.next](url, codec.subprotocol, {
         onOpen: () => closeCode && socket.close(closeCode),
         onMessage: ignore,
         onClose: closed.resolve,
@@ -270,13 +299,28 @@ export class Connection {
     if (this.#isRunning && !this.#attempt) void this.#dial();
   }
 
-  async #dial(isSwap = false): Promise<void> {
+  #onBlocked(): void {
+    const attempt = this.#attempt;
+    if (attempt?.socket?.enter("http")) attempt.ticks = 0;
+  }
+
+  /** If now is a bad time for a swap, a later check brings another chance. */
+  #onUnblocked(): void {
+    const attempt = this.#attempt;
+    if (!attempt?.isConfirmed || attempt.watchdog.isWaiting) return;
+    if (this.#isRunning && !this.#successor) void this.#dial(true, true);
+  }
+
+  async #dial(isSwap = false, isReturn = false): Promise<void> {
     clearTimeout(this.#redialTimer);
+    // A renewal can't wait for a return, which names the old token.
+    this.#cancelSwap();
     const failures = isSwap ? 0 : this.#failures;
     const { url, codec, isResume } = this.#owner.target(failures);
     const attempt: Attempt = {
       codec,
       isResume,
+      isReturn,
       isConfirmed: false,
       ticks: 0,
       bases: new Bases(),
@@ -299,7 +343,7 @@ export class Connection {
         if (!isCurrent()) return;
         if (!isAnswered) return this.#drop(attempt, UNREACHABLE);
       }
-      attempt.socket = openSocket(address, codec.subprotocol, {
+      const socket = new Race(address, codec.subprotocol, isResume, {
         onOpen: () => {
           attempt.isOpen = true;
           this.#probe.onSocketOpened();
@@ -307,6 +351,10 @@ export class Connection {
           if (!this.#isRunning && !isResume) {
             attempt.socket?.close(CLOSE_NORMAL);
           }
+        },
+        onWon: (transport) => {
+          attempt.isAnswered = true;
+          if (isCurrent()) this.#fallback.onWorked(address, transport);
         },
         onMessage: (encoded) =>
           isCurrent() && this.#onMessage(attempt, encoded),
@@ -318,6 +366,8 @@ export class Connection {
           if (error) this.#owner.onError(error);
         },
       });
+      socket.enter(isReturn ? "websocket" : this.#fallback.next);
+      attempt.socket = socket;
     } catch (error) {
       if (isCurrent()) this.#owner.onError(error as Error);
       if (isCurrent()) {
@@ -373,6 +423,7 @@ export class Connection {
   }
 
   #tick(): void {
+    this.#fallback.tick();
     const successor = this.#successor;
     if (successor && ++successor.ticks > CONNECT_TICKS) {
       this.#drop(successor, NOT_ACCEPTED);
@@ -384,6 +435,9 @@ export class Connection {
       const reason = attempt.watchdog.tick(attempt.socket!);
       if (reason) this.#drop(attempt, reason);
       return;
+    }
+    if (attempt.socket && attempt.ticks >= SLOW_TICKS) {
+      this.#fallback.onSlow(attempt.socket.url);
     }
     const limit = attempt.isResume
       ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT
@@ -416,12 +470,19 @@ export class Connection {
     end.reason = attempt.farewell || end.reason;
     end.tombstone = attempt.tombstone;
     if (attempt.socket && !attempt.isOpen) this.#probe.onSocketFailed();
+    if (isUnexplained(attempt, end)) {
+      this.#fallback.onFailed(attempt.socket!.url, end.reason);
+    }
     if (end.code === CLOSE_SESSION_ENDED && attempt === this.#attempt) {
       this.#cancelSwap();
     }
     const successor = this.#successor;
     this.#successor = undefined;
-    if (attempt === successor) return this.#owner.onSwapFailed(end);
+    if (attempt === successor) {
+      // A return that fails is no failed renewal, unless it concerns the token.
+      if (attempt.isReturn && end.code !== CLOSE_TOKEN_REFUSED) return;
+      return this.#owner.onSwapFailed(end);
+    }
     this.#attempt = successor;
     this.#isSwapDue = false;
     if (successor) {
@@ -439,6 +500,13 @@ export class Connection {
     );
     this.#owner.onEnd(end);
   }
+}
+
+/** Whether a socket has failed in a way that a blocked transport could cause. */
+function isUnexplained(attempt: Attempt, end: SocketEnd): boolean {
+  if (!attempt.socket || attempt.isAnswered || attempt.isReturn) return false;
+  if (end.isDropped) return end.reason === NOT_ACCEPTED;
+  return end.status === undefined && end.code !== CLOSE_SESSION_ENDED;
 }
 
 /**

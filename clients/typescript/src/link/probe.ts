@@ -4,8 +4,9 @@
  * the session. So after a few failures, an attempt first asks by HTTP whether
  * the gateway is there.
  */
-import { ignore, within } from "../base/async.js";
-import { isPage } from "./client_url.js";
+import { deferred, ignore, within } from "../base/async.js";
+import { isBrowser } from "../base/host.js";
+import { httpUrlOf } from "../base/query.js";
 
 /** Firefox's delay after this many failed sockets is below a second. */
 const FAILURES_BEFORE_PROBES = 3;
@@ -27,9 +28,9 @@ const VIOLATION = "securitypolicyviolation";
 
 export class Probe {
   readonly #timeoutMs: number;
-  /** False outside browsers, and once the page's policy has blocked a probe. */
-  #isUseful =
-    typeof fetch === "function" && (isPage() || "importScripts" in globalThis);
+  readonly #stopped = deferred<undefined>();
+  /** False without `fetch`, and once the page's policy has blocked a probe. */
+  #isPossible = typeof fetch === "function";
   /** The URL of the latest probe. */
   #url = "";
   /** The sockets in a row that have not opened. */
@@ -51,13 +52,14 @@ export class Probe {
   }
 
   stop(): void {
+    this.#stopped.resolve(undefined);
     globalThis.removeEventListener?.(VIOLATION, this.#onViolation);
   }
 
   /** True if the next socket should wait for `ask`. */
   get isNeeded(): boolean {
     const pauses = this.#failures - FAILURES_BEFORE_PROBES;
-    if (!this.#isUseful || pauses < 0) return false;
+    if (!this.#isPossible || !isBrowser() || pauses < 0) return false;
     const doublings = Math.max(pauses + 1 - SHORT_PAUSES, 0);
     // Firefox adds up the failures of all tabs, so an offline page rarely tries.
     const isOffline = globalThis.navigator?.onLine === false;
@@ -69,27 +71,33 @@ export class Probe {
 
   /** Resolves to true if the gateway of `socketUrl` answers in time. */
   async ask(socketUrl: string): Promise<boolean> {
-    // It asks for the socket's path, since a proxy may forward no other. The
-    // query is left out, because it has the tokens.
-    this.#url = socketUrl.split("?")[0]!.replace(/^ws/, "http");
     // At first, any answer will do, since Azure's service sends no CORS header.
     // Only with that header can a page tell the gateway from a proxy's 502.
     const isStrict = this.#wasAnswered || globalThis.crossOriginIsolated;
-    const abort = new AbortController();
-    const asked = fetch(this.#url, {
-      method: "HEAD",
-      mode: isStrict ? "cors" : "no-cors",
-      signal: abort.signal,
-    });
-    const response = await within(this.#timeoutMs, asked).catch(ignore);
-    if (!response) {
-      abort.abort();
-      return false;
-    }
-    const { status } = response;
-    const isAnswered = isStrict ? status === 204 : status < 500;
+    const isAnswered = isStrict
+      ? await this.isUp(socketUrl)
+      : (await this.#statusOf(socketUrl, "no-cors")) < 500;
     this.#wasAnswered ||= isAnswered;
     return isAnswered;
+  }
+
+  /** Like `ask`, but only the gateway's own answer will do. */
+  async isUp(socketUrl: string): Promise<boolean> {
+    return (await this.#statusOf(socketUrl, "cors")) === 204;
+  }
+
+  /** Resolves to `NaN` without a response. */
+  async #statusOf(socketUrl: string, mode: RequestMode): Promise<number> {
+    if (!this.#isPossible) return NaN;
+    // It asks for the socket's path, since a proxy may forward no other.
+    this.#url = httpUrlOf(socketUrl);
+    const abort = new AbortController();
+    const { signal } = abort;
+    const asked = fetch(this.#url, { method: "HEAD", mode, signal });
+    const ended = Promise.race([asked, this.#stopped.promise]);
+    const response = await within(this.#timeoutMs, ended).catch(ignore);
+    if (!response) abort.abort();
+    return response?.status ?? NaN;
   }
 
   onSocketOpened(): void {
@@ -106,6 +114,6 @@ export class Probe {
     const { disposition, blockedURI } = event;
     // A browser may name only the origin.
     const isProbe = blockedURI !== "" && this.#url.startsWith(blockedURI);
-    if (isProbe && disposition === "enforce") this.#isUseful = false;
+    if (isProbe && disposition === "enforce") this.#isPossible = false;
   };
 }

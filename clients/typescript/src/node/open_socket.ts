@@ -8,21 +8,11 @@ import type { Socket } from "node:net";
 import { takeBackRequire } from "./lend_require.js";
 import WebSocket from "ws";
 
-import {
-  ERROR_CODE_HEADER,
-  hasNoRoute,
-  isGatewayCode,
-  NO_ROUTE,
-} from "../wire/responses.js";
+import { isPlainText, refusalOf } from "../wire/responses.js";
 import type { OpenSocket } from "../wire/socket.js";
 import { OFFER, useSynchronousZlib } from "./compression.js";
 
 takeBackRequire();
-
-/**
- * How much of a refused handshake's body goes into the reason, in characters.
- */
-const EXPLANATION_LENGTH_MAX = 500;
 
 export const openSocket: OpenSocket = (url, subprotocol, listener) => {
   const socket = new WebSocket(url, subprotocol, { perMessageDeflate: OFFER });
@@ -33,26 +23,16 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
     transport = response.socket;
   });
   socket.on("unexpected-response", (_, response) => {
-    const code = response.headers[ERROR_CODE_HEADER];
-    if (hasNoRoute(response.statusCode, code)) {
-      failure = NO_ROUTE;
-      return socket.terminate();
-    }
-    failure = `HTTP status ${response.statusCode}`;
-    // Only the gateway can refuse a client. Without a status, this is an outage.
-    if (isGatewayCode(code)) status = response.statusCode;
-    else failure += ", which is not a gateway's";
-    // The gateway explains a refusal in plain text. The error page of a proxy
-    // may quote the URL, and so the access token.
-    if (!response.headers["content-type"]?.startsWith("text/plain")) {
-      return socket.terminate();
-    }
+    const { statusCode, headers } = response;
+    const describe = (body: string) => {
+      const refusal = refusalOf(statusCode, (name) => headers[name], body);
+      failure = refusal.reason;
+      status = refusal.status;
+    };
+    describe("");
+    if (!isPlainText(headers["content-type"])) return socket.terminate();
     response.once("data", (chunk: Buffer) => {
-      const explanation = chunk
-        .toString()
-        .slice(0, EXPLANATION_LENGTH_MAX)
-        .trim();
-      if (!explanation.includes("_token=")) failure += `: ${explanation}`;
+      describe(chunk.toString());
       socket.terminate();
     });
     response.on("close", () => socket.terminate());

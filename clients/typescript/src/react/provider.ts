@@ -93,6 +93,7 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
     "store",
     "maxOutstanding",
     "protocol",
+    "transport",
     "responseTimeoutMs",
   ]);
   const latest = useCurrent(options);

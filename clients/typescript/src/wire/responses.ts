@@ -6,6 +6,9 @@ export const ERROR_CODE_HEADER = "x-ms-error-code";
 /** Each response of the REST API has this header. */
 const API_HEADER = "api-supported-versions";
 
+/** How much of a body or an error goes into a reason, in characters. */
+const DETAIL_LENGTH_MAX = 500;
+
 /** Describes a response for which `hasNoRoute` is true. */
 export const NO_ROUTE = describeForeign(404);
 
@@ -32,4 +35,40 @@ export function isGatewayCode(code: unknown): code is string {
  */
 export function hasNoRoute(status: number | undefined, code: unknown): boolean {
   return status === 404 && !isGatewayCode(code);
+}
+
+/** Why a socket has not opened. */
+export interface Refusal {
+  reason: string;
+  /** Only the gateway can refuse a client. Without a status, this is an outage. */
+  status?: number;
+}
+
+/** Describes the response to a handshake that has not opened a socket. */
+export function refusalOf(
+  status: number | undefined,
+  headerOf: (name: string) => unknown,
+  body: string,
+): Refusal {
+  const code = headerOf(ERROR_CODE_HEADER);
+  if (hasNoRoute(status, code)) return { reason: NO_ROUTE };
+  let reason = `HTTP status ${status}`;
+  if (!isGatewayCode(code)) reason += ", which is not a gateway's";
+  if (isPlainText(headerOf("content-type"))) reason = withDetail(reason, body);
+  // With this header, the gateway says that a proxy has stripped the upgrade.
+  const isRefused = isGatewayCode(code) && !headerOf("sec-websocket-version");
+  return { reason, status: isRefused ? status : undefined };
+}
+
+/** The gateway explains a refusal in plain text. */
+export function isPlainText(contentType: unknown): boolean {
+  return `${contentType}`.startsWith("text/plain");
+}
+
+/** Adds somebody else's text, unless that quotes a URL with a token. */
+export function withDetail(reason: string, text: string): string {
+  const detail = text.slice(0, DETAIL_LENGTH_MAX).trim();
+  return detail && !detail.includes("_token=")
+    ? `${reason}: ${detail}`
+    : reason;
 }

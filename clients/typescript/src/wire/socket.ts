@@ -1,6 +1,6 @@
 /**
  * What the client needs from a WebSocket. The import `#open_socket` selects the
- * implementation for the platform.
+ * implementation for the platform, and `HttpSocket` is the fallback.
  */
 import type { Encoded } from "./frames.js";
 
@@ -38,6 +38,11 @@ export interface Socket {
   /** The bytes that `send` has not yet passed to the operating system. */
   readonly bufferedBytes: number;
   send(encoded: Encoded): void;
+  /**
+   * Holds back all frames until `close`. A page that ends has no time for one
+   * request after another.
+   */
+  cork?(): void;
   /** Starts the closing handshake. */
   close(code: number): void;
   /**
