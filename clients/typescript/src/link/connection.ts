@@ -2,7 +2,7 @@
  * Keeps one working socket to the gateway: it dials, notices a dead socket, and
  * dials again. For a renewal, it opens a second socket that replaces the first.
  */
-import { backoff, deferred, ignore, within } from "../base/async.js";
+import { backoff, deferred, within } from "../base/async.js";
 import { withParameters } from "../base/query.js";
 import { Bases, isDelta } from "../wire/deltas.js";
 import type {
@@ -20,12 +20,12 @@ import {
   CLOSE_SESSION_ENDED,
   CLOSE_TO_RESUME,
   CLOSE_TOKEN_REFUSED,
-  type Socket,
 } from "../wire/socket.js";
 import { Fallback } from "./fallback.js";
 import { LongUrls } from "./long_urls.js";
 import { Probe } from "./probe.js";
 import { OPENERS, Race, type Transport } from "./race.js";
+import { visit } from "./visit.js";
 import {
   type Patience,
   TICKS_PER_TIMEOUT,
@@ -103,8 +103,6 @@ export interface ConnectionOwner extends WatchedRequests {
 interface Attempt extends Pick<Target, "codec" | "isResume"> {
   socket?: Race;
   isOpen?: boolean;
-  /** True once any frame has arrived, even a farewell. */
-  isAnswered?: boolean;
   /** True for the second socket of a swap from HTTP back to WebSockets. */
   readonly isReturn: boolean;
   isConfirmed: boolean;
@@ -129,7 +127,7 @@ export class Connection {
    * A socket that a browser could not drop. Its close frame waits until the
    * session is on another socket.
    */
-  #abandoned: Socket | undefined;
+  #abandoned: Race | undefined;
   /** True while a swap waits for a pong. */
   #isSwapDue = false;
   readonly #patience: Patience = { ticks: 0 };
@@ -207,7 +205,7 @@ export class Connection {
 
   /** Lets the frames from now on travel with those of `hangUp`. */
   cork(): void {
-    this.#attempt?.socket?.cork();
+    this.#attempt?.socket?.winner?.cork?.();
   }
 
   /**
@@ -251,19 +249,10 @@ export class Connection {
     codec: Codec,
     { closeCode, timeouts = 1 }: { closeCode?: number; timeouts?: number },
   ): Promise<number | undefined> {
-    const closed = deferred<number>();
-    try {
-      const socket = OPENERS[this.#fallback.next](url, codec.subprotocol, {
-        onOpen: () => closeCode && socket.close(closeCode),
-        onMessage: ignore,
-        onClose: closed.resolve,
-      });
-      const code = await within(timeouts * this.#timeoutMs, closed.promise);
-      socket.terminate();
-      return code;
-    } catch {
-      return undefined;
-    }
+    const open = OPENERS[this.#fallback.next];
+    const options = { timeoutMs: timeouts * this.#timeoutMs, closeCode };
+    const { code } = await visit(open, url, codec.subprotocol, options);
+    return code;
   }
 
   /** Does nothing without an open socket. */
@@ -273,7 +262,7 @@ export class Connection {
 
   #sendOn({ socket, codec }: Attempt, frame: Upstream, isRepeat = false): void {
     if (!socket) return;
-    socket.send(codec.encode(frame));
+    socket.winner?.send(codec.encode(frame));
     this.#owner.onSent(frame, isRepeat);
   }
 
@@ -352,10 +341,8 @@ export class Connection {
             attempt.socket?.close(CLOSE_NORMAL);
           }
         },
-        onWon: (transport) => {
-          attempt.isAnswered = true;
-          if (isCurrent()) this.#fallback.onWorked(address, transport);
-        },
+        onWon: (transport) =>
+          isCurrent() && this.#fallback.onWorked(address, transport),
         onMessage: (encoded) =>
           isCurrent() && this.#onMessage(attempt, encoded),
         onClose: (code, reason, status) => {
@@ -432,7 +419,7 @@ export class Connection {
     if (!attempt) return;
     attempt.ticks++;
     if (attempt.isConfirmed) {
-      const reason = attempt.watchdog.tick(attempt.socket!);
+      const reason = attempt.watchdog.tick(attempt.socket!.winner!);
       if (reason) this.#drop(attempt, reason);
       return;
     }
@@ -504,7 +491,8 @@ export class Connection {
 
 /** Whether a socket has failed in a way that a blocked transport could cause. */
 function isUnexplained(attempt: Attempt, end: SocketEnd): boolean {
-  if (!attempt.socket || attempt.isAnswered || attempt.isReturn) return false;
+  const { socket, isReturn } = attempt;
+  if (!socket || socket.winner || isReturn) return false;
   if (end.isDropped) return end.reason === NOT_ACCEPTED;
   return end.status === undefined && end.code !== CLOSE_SESSION_ENDED;
 }

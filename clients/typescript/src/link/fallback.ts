@@ -3,12 +3,13 @@
  * this asks the gateway beside the ordinary attempts: WebSockets are blocked if
  * `HEAD` is answered before and after a check socket that is not.
  */
-import { deferred, ignore, within } from "../base/async.js";
+import { deferred, within } from "../base/async.js";
 import { parameterOf, withParameters } from "../base/query.js";
 import { jsonCodec } from "../wire/json.js";
-import { CLOSE_SESSION_ENDED, CLOSE_TO_RESUME } from "../wire/socket.js";
+import { CLOSE_SESSION_ENDED } from "../wire/socket.js";
 import type { Probe } from "./probe.js";
 import { OPENERS, type Transport } from "./race.js";
+import { visit } from "./visit.js";
 import { TICKS_PER_TIMEOUT } from "./watchdog.js";
 
 /** The time for the check sockets. One begins in each tick, or when one fails. */
@@ -46,7 +47,7 @@ export class Fallback {
   readonly #tickMs: number;
   readonly #probe: Probe;
   readonly #owner: FallbackOwner;
-  readonly #stopped = deferred<undefined>();
+  readonly #stopped = deferred();
   /** The URL of the latest socket. */
   #url = "";
   #ticks = 0;
@@ -79,7 +80,7 @@ export class Fallback {
 
   stop(): void {
     this.#epoch++;
-    this.#stopped.resolve(undefined);
+    this.#stopped.resolve();
   }
 
   tick(): void {
@@ -176,20 +177,12 @@ export class Fallback {
       hub: parameterOf(this.#url, "hub"),
       awps_connection_id: "check",
     });
-    const closed = deferred<boolean>();
-    try {
-      const socket = OPENERS.websocket(url, jsonCodec.subprotocol, {
-        onOpen: ignore,
-        onMessage: ignore,
-        onClose: (code, _, status) =>
-          closed.resolve(code === CLOSE_SESSION_ENDED || status !== undefined),
-      });
-      const ended = Promise.race([closed.promise, this.#stopped.promise]);
-      const hasPassed = await within(ticks * this.#tickMs, ended);
-      if (!socket.terminate()) socket.close(CLOSE_TO_RESUME);
-      return hasPassed === true;
-    } catch {
-      return false;
-    }
+    const { code, status } = await visit(
+      OPENERS.websocket,
+      url,
+      jsonCodec.subprotocol,
+      { timeoutMs: ticks * this.#tickMs, stopped: this.#stopped.promise },
+    );
+    return code === CLOSE_SESSION_ENDED || status !== undefined;
   }
 }

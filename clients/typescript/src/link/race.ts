@@ -1,11 +1,10 @@
 /**
- * One attempt's socket. A second transport can join while the first has no frame,
+ * The sockets of one attempt. A second transport can join while the first has no frame,
  * and the first frame decides. A pending WebSocket is worth keeping, because
  * browsers make the check wait behind a handshake that is only slow.
  */
 import { openSocket } from "#open_socket";
 
-import type { Encoded } from "../wire/frames.js";
 import { HttpSocket } from "../wire/http_socket.js";
 import {
   CLOSE_NORMAL,
@@ -28,12 +27,13 @@ export interface RaceListener extends SocketListener {
   onWon(transport: Transport): void;
 }
 
-export class Race implements Socket {
+export class Race {
+  /** The socket that has delivered the first frame. */
+  winner: Socket | undefined;
   readonly #subprotocol: string;
   readonly #isResume: boolean;
   readonly #listener: RaceListener;
   readonly #sockets: Partial<Record<Transport, Socket>> = {};
-  #winner: Socket | undefined;
   /** The sockets that have not ended. */
   #running = 0;
 
@@ -48,41 +48,25 @@ export class Race implements Socket {
     this.#listener = listener;
   }
 
-  get receivedBytes(): number {
-    return this.#winner?.receivedBytes ?? 0;
-  }
-
-  get bufferedBytes(): number {
-    return this.#winner?.bufferedBytes ?? 0;
-  }
-
   /** Opens a socket. Returns false if it is too late, or there is one already. */
   enter(transport: Transport): boolean {
-    if (this.#winner || this.#sockets[transport]) return false;
+    if (this.winner || this.#sockets[transport]) return false;
     const listener = this.#listener;
     const socket = OPENERS[transport](this.url, this.#subprotocol, {
       onOpen: listener.onOpen,
       onMessage: (encoded) => {
-        if (!this.#winner) this.#decide(socket, transport);
-        if (socket === this.#winner) listener.onMessage(encoded);
+        if (!this.winner) this.#decide(socket, transport);
+        if (socket === this.winner) listener.onMessage(encoded);
       },
       onClose: (...end) => {
         this.#running--;
-        const isLast = this.#winner ? socket === this.#winner : !this.#running;
+        const isLast = this.winner ? socket === this.winner : !this.#running;
         if (isLast) listener.onClose(...end);
       },
     });
     this.#sockets[transport] = socket;
     this.#running++;
     return true;
-  }
-
-  send(encoded: Encoded): void {
-    this.#winner?.send(encoded);
-  }
-
-  cork(): void {
-    this.#winner?.cork?.();
   }
 
   close(code: number): void {
@@ -100,7 +84,7 @@ export class Race implements Socket {
    * the client resumes as after any drop.
    */
   #decide(winner: Socket, transport: Transport): void {
-    this.#winner = winner;
+    this.winner = winner;
     const code = this.#isResume ? CLOSE_TO_RESUME : CLOSE_NORMAL;
     for (const socket of Object.values(this.#sockets)) {
       if (socket !== winner) socket.close(code);

@@ -17,9 +17,9 @@ import { concat } from "./protobuf.js";
 import { refusalOf, withDetail } from "./responses.js";
 import { CLOSE_ABNORMAL, type Socket, type SocketListener } from "./socket.js";
 
-const SEND_BYTES_MAX = 64 << 10;
+const SEND_BYTES_MAX = 65_536;
 /** All of a page's requests with `keepalive` together may have 64 KiB. */
-const KEEPALIVE_BYTES_MAX = 32 << 10;
+const KEEPALIVE_BYTES_MAX = 32_768;
 const WAIT_SECONDS = 25;
 /** The time between two polls that may not wait. */
 const PAUSE_MS = 500;
