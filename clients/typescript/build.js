@@ -12,6 +12,7 @@ import {
 } from "node:fs";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
+import { runInThisContext } from "node:vm";
 
 import { build, transform } from "esbuild";
 
@@ -52,6 +53,59 @@ const common = {
   target: ["es2022", ...BROWSERS],
   minifySyntax: true,
 };
+/** A file's own constant whose value is a string, or consists of numbers. */
+const CONSTANT =
+  /^const ([A-Z][A-Z_\d]+) =\s+(\d[\d_a-fx.*<+ -]*|"[^"\n]*");$/gm;
+
+/**
+ * Replaces such constants with their values, which compress better than names.
+ * esbuild does that by itself only in a file without imports.
+ */
+const inlineConstants = {
+  name: "inline-constants",
+  setup: (plugin) =>
+    plugin.onLoad({ filter: /\.ts$/ }, async ({ path: file }) => {
+      const define = {};
+      const source = readFileSync(file, "utf8");
+      const rest = source.replace(CONSTANT, (declaration, name, value) => {
+        define[name] = JSON.stringify(runInThisContext(value));
+        // The source map needs the other lines in their places.
+        return declaration.replace(/.+/g, "");
+      });
+      const { code } = await transform(rest, {
+        loader: "ts",
+        define,
+        sourcemap: "inline",
+        sourcefile: path.basename(file),
+      });
+      return { contents: code };
+    }),
+};
+
+/**
+ * Returns an entry point that puts the files of each folder side by side. They
+ * share their words, and gzip finds a repeat only within 32 KiB. The decoder of
+ * deltas shares none, and comes first.
+ */
+function byFolder(entry) {
+  const folders = "wire base link requests stores groups streams workers";
+  const files = folders.split(" ").flatMap((folder) => {
+    const names = readdirSync(path.join(root, "src", folder)).sort();
+    return names.map((name) => `${folder}/${name}`);
+  });
+  const imports = ["wire/deltas.ts", ...files].map(
+    (file) => `import "./src/${file}";`,
+  );
+  return {
+    stdin: {
+      contents: `${imports.join("")} export * from "./${entry}";`,
+      resolveDir: root,
+    },
+    // These imports only set the order.
+    logOverride: { "ignored-bare-import": "silent" },
+  };
+}
+
 /**
  * Keeps the client within its size limits. Stack traces have the names of public
  * methods, and the source map has the rest.
@@ -59,6 +113,7 @@ const common = {
 const minified = {
   ...common,
   minify: true,
+  plugins: [inlineConstants],
   // Names such as `onFrame` are those of callbacks between the client's parts.
   // No public, stored or sent property of these two builds may be named so.
   mangleProps: new RegExp(`^on[A-Z]|^(${SHORTENED.join("|")})$`),
@@ -73,7 +128,7 @@ cpSync(
 );
 await build({
   ...minified,
-  entryPoints: ["src/index.ts"],
+  ...byFolder("src/index.ts"),
   outfile: path.join(out, "browser.js"),
   platform: "browser",
 });
@@ -106,7 +161,7 @@ await build({
 });
 await build({
   ...minified,
-  entryPoints: ["src/node/index.ts"],
+  ...byFolder("src/node/index.ts"),
   outfile: path.join(out, "node.js"),
   platform: "node",
   target: "node26",

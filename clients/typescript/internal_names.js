@@ -9,26 +9,26 @@
 export const INTERNAL_NAMES = `
   abandonIfOverdue addHandle addRewind addWorker admit advance afterUnfinished
   ageRequests allowUnread askForUrl attach awaitsAck cancelRestart canRenew
-  canTakeOver changesUser checkNotStopped checkRunning closeAfter closeAll
-  closeHandle closeSocket continueAt countGap countJobsFrom covers coversAny
-  deliver detach disown emitAndWait endHandles failAll finishJobs firstUrl flush
-  forgetPredecessors give giveAllBack giveBack giveUp hangUp hasHandles hasLeft
-  hasListener hasLoop hasTimeToBegin holdUntil intercept interruptRewinds
-  isAttached isAttempting isContinued isForeign isFull isGivenBack isHeld
-  isInDoubt isJoinCalled isNeeded isNew isOverdue isPaused isReady
-  isRedelivery isRefusalFinal isRenewalLate isRenewing isRepeating isSpent
-  isStaying isStored isSwapping isWorking joinHandle joinMessages jsonBytes
-  keepIfOwn largestBytes leaseOf leaveIfUnread leaveReason letRunOut lose
-  markInterrupted mattersAfter mayAddRenewal mayRewind measure move moveTo
-  msUntilEnd msUntilLimit msUntilRenewal mustAsk mustBeKept nameToken
+  canTakeOver changesUser checkNotStopped checkRunning closeAfter
+  closeAll closeHandle closeSocket continueAt countGap countJobsFrom covers
+  coversAny decodeBody deliver detach disown emitAndWait endHandles failAll
+  finishJobs firstUrl flush forgetPredecessors give giveAllBack giveBack giveUp
+  hangUp hasDropped hasHandles hasLeft hasListener hasLoop hasTimeToBegin
+  holdUntil intercept interruptRewinds isAttached isAttempting isContinued isDone
+  isForeign isFull isGivenBack isHeld isInDoubt isJoinCalled isNeeded isNew
+  isOverdue isPaused isReady isRedelivery isRefusalFinal isRenewalLate isRenewing
+  isRepeating isSpent isStaying isStored isSwapping isUp isWorking joinHandle
+  joinMessages jsonBytes keepIfOwn largestBytes leaseOf leaveIfUnread leaveReason
+  letRunOut lose markInterrupted mattersAfter mayAddRenewal mayRewind measure
+  move moveTo msUntilEnd msUntilLimit msUntilRenewal mustAsk mustBeKept nameToken
   needsNoRight needsUrl nextRequestId noteForeignWatermark noteGap noteRemovals
   offer outlastsLimitBy partsOf passUnread positionOf prefetch report reportGap
   reportGaps reportOverrun reserve restore runningHandlers sendOnce sequenceIds
   setMember setStatus settleBy skipTo startAt startOver stopAfterJobs storePlace
   streamBy submit suspect swap takeAll takeGap takeHadGap takeLeft takeRewound
-  tick toGroupMessage unwatch updateCredit visit waitForTurn wantsToken
-  warnIfUnheard warnOfFailure whenRestored whenStarted windDown withhold
-  wouldWait
+  tick toGroupMessage unwatch updateCredit visit waitForTurn
+  wantsToken warnIfUnheard warnOfFailure whenRestored whenStarted windDown
+  withhold wouldWait
 `
   .trim()
   .split(/\s+/);
