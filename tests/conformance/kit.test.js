@@ -73,6 +73,13 @@ test("an encoding that the adapter lacks is no failure of the client", async () 
   assert.equal(status, 2);
 });
 
+test("a transport that the adapter lacks is no failure of the client", async () => {
+  const options = ["--level", 1, "--transport", "http"];
+  const { status, output } = await runKit([...options, "--", ...reference(1)]);
+  assert.match(output, /lacks the feature http/);
+  assert.equal(status, 2);
+});
+
 /** By name, a shell script, and what the kit must say. */
 const BAD_ADAPTERS = {
   crashes: ["echo oops >&2; exit 3", /ended with the status 3.*log: oops/s],
@@ -160,6 +167,19 @@ describe("the kit", { concurrency: true }, () => {
     assert.doesNotMatch(output, /FAIL/);
     assert.equal(status, 2);
   });
+
+  for (const part of ["scenarios", "random"]) {
+    test(`fails a client that uses a WebSocket in place of HTTP: ${part}`, async () => {
+      const claimsHttp = `"$@" | sed -u 's/"features":\\[/&"http",/'`;
+      const command = ["sh", "-c", claimsHttp, "sh", ...reference(1)];
+      const only = part === "random" ? ["--only", part] : ["--rule", "1.2"];
+      const options = ["--level", 1, "--protocol", "json", ...only];
+      const args = [...options, "--transport", "http", "--", ...command];
+      const { status, output } = await runKit(args);
+      assert.match(output, /has opened a WebSocket/);
+      assert.equal(status, 1);
+    });
+  }
 
   test("names a broken rule, and shows the frames", () =>
     expectFailure(

@@ -18,7 +18,7 @@ export function declareRollbacks([form, command]) {
   for (const age of ["older", "newer"]) {
     test(`${form} has a gap after a rollback, in a session that is ${age} than the snapshot`, async (t) => {
       const { gateways } = await Deployment.start(t, 1, { toml: CONFIG });
-      const stage = new Stage(gateways[0], age, { command, protocol: "json" });
+      const stage = new Stage(gateways, age, { command, protocol: "json" });
       try {
         await stage.prepare(t);
         await rollBack(stage, gateways[0], age === "older");

@@ -19,7 +19,7 @@ import { KINDS, play } from "./world/kinds.js";
 import { CONFIG, World } from "./world/world.js";
 
 const [SINGLE, CLUSTER] = Object.entries(DEPLOYMENTS);
-const SEED = process.env.ONCEWIRE_SEED ?? 1;
+export const SEED = process.env.ONCEWIRE_SEED ?? 1;
 const WORLDS_OF_EACH_KIND = IS_FULL_SIZE ? 12 : 1;
 const ROUNDS = IS_FULL_SIZE ? 4 : 1;
 /** A cluster costs three times the CPU time, so at the small size only one world has it. */
@@ -72,8 +72,8 @@ function declareMixes(level, adapters) {
 
 async function testMix(t, { number, mix, count, command, level }) {
   const { gateways } = await sharedDeployment(count);
-  const options = { command, protocol: "json", restGateway: gateways.at(-1) };
-  const stage = new Stage(gateways[0], `m${number}`, options);
+  const options = { command, protocol: "json" };
+  const stage = new Stage(gateways, `m${number}`, options);
   try {
     await stage.prepare(t);
     const { features } = stage.client.adapter;
@@ -103,13 +103,15 @@ function declareWorlds(level, adapters) {
   }
 }
 
-async function testWorld(t, { number, kind, count, command, level }) {
+/** Plays one world of that `kind` on `count` gateways. */
+export async function testWorld(t, options) {
+  const { number, kind, count, command, level, transport } = options;
   const deployment = kind.needsOwnGateways
     ? await Deployment.start(t, count, { toml: CONFIG })
     : await sharedDeployment(count);
   const world = new World(deployment, `w${number}`, `${SEED} ${number}`);
   try {
-    await world.prepare(t, command, { level });
+    await world.prepare(t, command, { level, transport });
     if (kind.isConsumer && !world.has("store")) {
       return t.skip("the client has no store");
     }

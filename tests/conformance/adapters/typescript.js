@@ -28,6 +28,7 @@ const FEATURES = [
   "everyGap",
   "serverGroups",
   "reasons",
+  "http",
 ];
 /** Around a write to the store, so that kills fall on both sides of it. */
 const STORE_DELAYS_MS = [0, 0, 0, 3, 30];
@@ -118,6 +119,7 @@ function newClient(settings) {
   client = new OncewireClient({
     getUrl: getUrlFrom(route),
     protocol,
+    transport: settings.transport,
     responseTimeoutMs,
     maxOutstanding: outstandingMax,
     ...(settings.isConsumer && (settings.isPlain ? plainConsumer : consumer)),

@@ -32,9 +32,12 @@ class Kit {
 
   /** Returns true if the client passes. */
   async run(t) {
-    const { only } = this.#options;
+    const { only, transport } = this.#options;
     await this.#askForFeatures();
     if (this.#report.hasFailures) return this.#report.finish();
+    if (transport && !this.#features.includes(transport)) {
+      throw new Error(`the adapter's hello lacks the feature ${transport}`);
+    }
 
     this.#deployment = await this.#deploy(t);
     if (!only || only === "scenarios") await this.#runScenarios();
@@ -68,8 +71,9 @@ class Kit {
   }
 
   async #deploy(t) {
-    const program = this.#options.gateway;
-    const deployment = await Deployment.start(t, 1, { toml: CONFIG, program });
+    const { gateway: program, gatewayCount } = this.#options;
+    const options = { toml: CONFIG, program };
+    const deployment = await Deployment.start(t, gatewayCount, options);
     this.#gateways.push(...deployment.gateways);
     return deployment;
   }
@@ -94,7 +98,7 @@ class Kit {
     const { rule, title, run } = scenario;
     const user = `s${++this.#userCount}`;
     const options = { ...this.#options, protocol };
-    const stage = new Stage(this.#deployment.gateways[0], user, options);
+    const stage = new Stage(this.#deployment.gateways, user, options);
     const name = `${rule} ${title} (${protocol})`;
     const repeat = `--rule ${rule} --protocol ${protocol}`;
     await this.#attempt({ name, rule, repeat }, stage, async (t) => {
@@ -118,7 +122,7 @@ class Kit {
   }
 
   async #runWorld(outer, kind) {
-    const { command, level, seed, patienceMs } = this.#options;
+    const { command, level, seed, patienceMs, transport } = this.#options;
     const user = `w${++this.#userCount}`;
     let deployment = this.#deployment;
     if (kind.needsOwnGateways) deployment = await this.#deploy(outer);
@@ -126,7 +130,7 @@ class Kit {
     const world = new World(deployment, user, `${seed} ${name}`, patienceMs);
     const repeat = `--only random --protocol ${kind.protocol} --seed ${seed}`;
     await this.#attempt({ name, repeat }, world, async (t) => {
-      await world.prepare(t, command, { level, showsFrames: true });
+      await world.prepare(t, command, { level, transport, showsFrames: true });
       await play(world, kind, ROUNDS);
     });
   }
@@ -143,7 +147,7 @@ class Kit {
     const { seed, level } = this.#options;
     const user = `m${++this.#userCount}`;
     const options = { ...this.#options, protocol };
-    const stage = new Stage(this.#deployment.gateways[0], user, options);
+    const stage = new Stage(this.#deployment.gateways, user, options);
     const name = `every message or a gap, ${mix.name} (${protocol})`;
     const repeat = `--only mixes --protocol ${protocol} --seed ${seed}`;
     await this.#attempt({ name, repeat }, stage, async (t) => {

@@ -15,6 +15,8 @@ Judges a client by the specification for clients. COMMAND starts its adapter, as
   --rule 2.3       only the scenarios of this rule. It can be repeated
   --only PART      only the "scenarios", the "random" test, or the "mixes" of that test
   --protocol NAME  only "json", or only "protobuf". Default: all that the adapter announces
+  --transport http the client uses the HTTP transport. Default: WebSockets
+  --gateways N     a cluster of N gateways, which needs a NATS server. Default: 1
   --seed N         selects other faults for the random test. Default: 1
   --jobs N         how many adapters run at a time. Default: 8
   --patience N     the seconds after which a wait fails. Default: 60
@@ -29,6 +31,8 @@ const OPTIONS = {
   rule: { type: "string", multiple: true, default: [] },
   only: { type: "string" },
   protocol: { type: "string" },
+  transport: { type: "string" },
+  gateways: { type: "string", default: "1" },
   seed: { type: "string", default: "1" },
   jobs: { type: "string", default: "8" },
   // After a long outage, a client may lose 10 s to an attempt, and then back off for 30 s.
@@ -64,6 +68,8 @@ export function parseOptions(words) {
     rules: values.rule,
     only: values.rule.length > 0 ? "scenarios" : only,
     protocol: choiceOf(values, "protocol", Object.keys(CODECS)),
+    transport: choiceOf(values, "transport", ["http"]),
+    gatewayCount: numberOf(values, "gateways", 9),
     seed: values.seed,
     jobs: numberOf(values, "jobs", 100),
     patienceMs: numberOf(values, "patience", 3_600) * 1_000,

@@ -31,19 +31,19 @@ export class Stage extends Trial {
   tokens = [];
   /** True if the route's URLs have Azure's other form, `/client/?hub=HUB`. */
   isHubInQuery = false;
-  #gateway;
+  #gateways;
   #options;
   #witness;
   #firstConnectionId;
   /** The messages that the hub has stored. */
   #log = [];
 
-  /** `options` are the kit's, with one `protocol`. With `restGateway`, the server calls that one. */
-  constructor(gateway, user, options) {
+  /** `options` are the kit's, with one `protocol`. The server calls the last of the `gateways`. */
+  constructor(gateways, user, options) {
     super(options.patienceMs);
-    this.#gateway = gateway;
+    this.#gateways = gateways;
     this.#options = options;
-    this.hub = new Hub((options.restGateway ?? gateway).endpoint);
+    this.hub = new Hub(gateways.at(-1).endpoint);
     this.token = { user, roles: Object.values(ROLES), groups: [] };
     /** Two groups without history, two with a history of 100 messages, and one with 20. */
     this.plain = `plain.${user}`;
@@ -62,7 +62,8 @@ export class Stage extends Trial {
     this.#witness = await Witness.start(t, this.hub, groups, (message) =>
       this.#log.push(message),
     );
-    this.tap = await Tap.start(t, this.#gateway.address, this);
+    const { transport } = this.#options;
+    this.tap = await Tap.start(t, this.#gateways, this, transport);
     this.route = await TokenRoute.start(t, {
       sign: () => this.#sign(),
       dice: new Dice(1),
@@ -73,11 +74,12 @@ export class Stage extends Trial {
 
   /** Starts the client, and waits until it has a session and has joined `joins`. `settings` go into `start`. */
   async start({ joins = [], ...settings } = {}) {
-    const { protocol } = this.#options;
+    const { protocol, transport } = this.#options;
     this.client.start({
       route: this.route.url,
       groups: this.token.groups,
       protocol,
+      transport,
       responseTimeoutMs: RESPONSE_TIMEOUT_MS,
       outstandingMax: OUTSTANDING_MAX,
       isConsumer: false,

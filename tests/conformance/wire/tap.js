@@ -1,12 +1,15 @@
 /**
  * A link between a client and a gateway that reads each frame. It can lose a frame, or answer in the gateway's place.
- * It removes a client's offer of compression.
+ * It serves both transports, and uses the client's towards the gateway.
  */
 import { once } from "node:events";
 import http from "node:http";
+import { buffer } from "node:stream/consumers";
 
 import { CODECS } from "./codecs.js";
-import { Upgrade } from "./upgrade.js";
+import { actionOf, Opening, splitBody, UNWANTED_UPGRADE } from "./polling.js";
+import { RoundRobin } from "./round_robin.js";
+import { isCheck, Upgrade } from "./upgrade.js";
 import {
   closeCodeOf,
   closePayloadOf,
@@ -27,20 +30,29 @@ export class Tap {
   onHandshake;
   /** Gets `(frame, socket)` for each frame in both directions. The frame is lost if it returns true. */
   loses;
+  #trial;
+  #gateways;
+  /** By key, the stream of each socket of the HTTP transport. */
+  #served = new Map();
 
-  /** `upstream` is the gateway's `host:port`, and `trial` gets a note of all that passes. It ends after test `t`. */
-  static async start(t, upstream, trial) {
+  /**
+   * WebSockets go to the first of the `gateways`, and HTTP requests to each in turn. `trial` gets a note of all that
+   * passes, and fails at a WebSocket if `transport` is `"http"`. The tap ends after test `t`.
+   */
+  static async start(t, gateways, trial, transport) {
     const tap = new Tap();
-    // A page may ask with `HEAD` whether the gateway is there.
-    const server = http.createServer((_, response) => {
-      response.writeHead(204, { "access-control-allow-origin": "*" }).end();
-    });
+    tap.#trial = trial;
+    tap.#gateways = new RoundRobin(gateways);
+    // A request would fail if the tap closed its connection at that moment.
+    const server = http.createServer({ keepAliveTimeout: 0 });
+    server.on("request", (request, response) => tap.#answer(request, response));
     server.on("upgrade", (request, stream, head) => {
       stream.unshift(head);
-      const handshake = new Upgrade(request, stream, upstream);
-      const socket = new TappedSocket(tap, trial, handshake);
-      tap.sockets.push(socket);
-      socket.begin(tap.onHandshake?.(socket));
+      if (transport === "http") trial.fail(UNWANTED_UPGRADE);
+      const handshake = new Upgrade(request, stream, gateways[0].address);
+      // The faults of a scenario are outages, so they must not look like a network that blocks WebSockets.
+      if (isCheck(request.url)) handshake.passCheck();
+      else tap.#begin(handshake);
     });
     await once(server.listen(0, "127.0.0.1"), "listening");
     tap.address = `127.0.0.1:${server.address().port}`;
@@ -66,6 +78,35 @@ export class Tap {
   mend() {
     this.onHandshake = undefined;
     this.loses = undefined;
+  }
+
+  #begin(handshake) {
+    const socket = new TappedSocket(this, this.#trial, handshake);
+    this.sockets.push(socket);
+    socket.begin(this.onHandshake?.(socket));
+  }
+
+  #answer(request, response) {
+    const action = actionOf(request.url);
+    if (action === "open") return this.#open(request, response);
+    if (action) return this.#serve(action, request, response);
+    // A client may ask with `HEAD` whether the gateway is there.
+    response.writeHead(204, { "access-control-allow-origin": "*" }).end();
+  }
+
+  #open(request, response) {
+    const opening = new Opening(request, response, this.#gateways);
+    this.#served.set(opening.stream.key, opening.stream);
+    this.#begin(opening);
+  }
+
+  async #serve(action, request, response) {
+    const body = await buffer(request).catch(() => undefined);
+    if (!body) return;
+    const [line] = splitBody(body);
+    const stream = this.#served.get(line.split(" ")[0]);
+    if (!stream || stream.destroyed) response.writeHead(410).end();
+    else this.#trial.guard(() => stream.serve(action, body, response));
   }
 }
 
@@ -193,7 +234,7 @@ class TappedSocket {
         else to.write(message.raw);
       });
     });
-    from.on("end", () => from.destroySoon());
+    from.on("end", () => from.end());
     from.on("close", () => {
       if (!to.writable) return;
       this.#note(`${ARROWS[direction]} end`);

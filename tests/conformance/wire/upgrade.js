@@ -1,5 +1,17 @@
 /** The handshake of a WebSocket, on both sides of the tap. */
+import { hash } from "node:crypto";
 import http from "node:http";
+
+import { closePayloadOf, frameOf, OPCODES } from "./websocket.js";
+
+/** From RFC 6455. */
+const ACCEPT_SUFFIX = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+
+/** True for the socket with which a client finds out whether WebSockets are blocked. */
+export function isCheck(url) {
+  const query = new URL(url, "http://kit").searchParams;
+  return query.get("awps_connection_id") === "check";
+}
 
 /** One attempt of the client. The gateway gets no offer of compression. */
 export class Upgrade {
@@ -20,6 +32,18 @@ export class Upgrade {
   refuse(status) {
     const fields = ["content-length", 0, "connection", "close"];
     this.stream.end(headOf(status, fields));
+  }
+
+  /** Answers as a gateway does if `isCheck`. */
+  passCheck() {
+    const key = this.request.headers["sec-websocket-key"];
+    const accept = hash("sha1", key + ACCEPT_SUFFIX, "base64");
+    const fields = ["connection", "upgrade", "upgrade", "websocket"];
+    fields.push("sec-websocket-accept", accept);
+    if (this.subprotocol)
+      fields.push("sec-websocket-protocol", this.subprotocol);
+    this.stream.resume().write(headOf(101, fields));
+    this.stream.end(frameOf(OPCODES.close, closePayloadOf(1008)));
   }
 
   /**

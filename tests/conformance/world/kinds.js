@@ -76,6 +76,8 @@ const CHANGES = [
   steps.flickerRights,
 ];
 const CRASHES = Array(5).fill(steps.crashGateway);
+/** Over HTTP, each kind of world has these too. */
+const HTTP_FAULTS = Array(6).fill(steps.failRequest);
 
 /**
  * A world first takes the steps of its `opening`. Then the fault that it `interrupts` with must strike inside a
@@ -87,7 +89,7 @@ export const KINDS = [
     // Nothing excuses a gap here.
     name: "bad links",
     level: 1,
-    opening: [steps.publishInvalid],
+    opening: [steps.publishInvalid, scenes.failEachRequest],
     interrupts: "cut",
     steps: [...USES, ...FAULTS],
   },
@@ -166,11 +168,12 @@ export async function play(world, kind, rounds) {
   }
   // The attempts above must not change the steps below.
   world.dice = new Dice(`${world.seed} rounds`);
+  const choices = world.balancer ? [...kind.steps, ...HTTP_FAULTS] : kind.steps;
   for (let round = 0; round < rounds; round++) {
-    await disturb(world, kind.steps, STEPS_PER_ROUND);
+    await disturb(world, choices, STEPS_PER_ROUND);
     await world.settle();
   }
-  await disturb(world, kind.steps, STEPS_PER_ROUND / 2);
+  await disturb(world, choices, STEPS_PER_ROUND / 2);
   await world.close();
 }
 

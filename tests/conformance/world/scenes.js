@@ -2,26 +2,33 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { connect } from "../wire/socket.js";
-import { goOffline, hang, loseSession, waitBriefly } from "./steps.js";
+import { REQUEST_FAILURES } from "./balancer.js";
+import { goOffline, hang, loseSession, publish, waitBriefly } from "./steps.js";
 import { ACCESS, HISTORY_MAX } from "./world.js";
 
 /** The link lets two such messages through, and stalls in the third. */
 const MESSAGE_BYTES = 2_000;
 const PASSING_BYTES = 5_800;
+/** A client may ignore a response that breaks off. With this factor, a whole poll passes, and the messages need two. */
+const HTTP_FACTOR = 12;
 /** Time for the client to store what it has read. */
 const CALM_MS = 200;
 
+function scaled(world, bytes) {
+  return world.balancer ? bytes * HTTP_FACTOR : bytes;
+}
+
 /** Each begins what will be interrupted. It returns `burst`, which sends the messages for that, and `more`, for afterwards. */
 const WHOLES = {
-  transaction({ dice, sender }, group) {
+  transaction({ dice, sender }, bytes, group) {
     const runs = dice.pick([[6], [1, 4, 1], [2, 2, 2]]);
     return {
-      burst: () => sender.sendTransaction([group], runs, MESSAGE_BYTES),
+      burst: () => sender.sendTransaction([group], runs, bytes),
       more: () => sender.send([group]),
     };
   },
   /** Another group's message lies between the parts, so that the groups' places differ. */
-  async stream({ dice, sender }, group, otherGroup) {
+  async stream({ dice, sender }, bytes, group, otherGroup) {
     const [main, side] = [sender.newStream(group), sender.newStream(group)];
     await sender.append(side, 1);
     await sender.send([group]);
@@ -30,7 +37,7 @@ const WHOLES = {
     await sender.append(main, 1);
     await sleep(CALM_MS);
     return {
-      burst: () => sender.append(main, 4, { bytes: MESSAGE_BYTES }),
+      burst: () => sender.append(main, 4, { bytes }),
       async more() {
         await sender.append(main, 2, { end: dice.pick([false, true]) });
         await sender.append(side, 1, { end: true });
@@ -65,7 +72,8 @@ export function interrupt(fault, whole) {
       [short, long],
       [long, short],
     ]);
-    const { burst, more } = await WHOLES[whole](world, ...groups);
+    const bytes = scaled(world, MESSAGE_BYTES);
+    const { burst, more } = await WHOLES[whole](world, bytes, ...groups);
     await INTERRUPTIONS[fault](world, burst);
     await more();
     world.note("the link is mended");
@@ -76,8 +84,9 @@ export function interrupt(fault, whole) {
 
 async function stallInside(world, burst) {
   const { dice, link, readers, sender } = world;
-  world.note(`the link will stall after ${PASSING_BYTES} bytes: down`);
-  link.down.bytesUntilStall = PASSING_BYTES;
+  const bytes = scaled(world, PASSING_BYTES);
+  world.note(`the link will stall after ${bytes} bytes: down`);
+  link.down.bytesUntilStall = bytes;
   const first = sender.lastId + 1;
   await burst();
   await waitBriefly(world, () =>
@@ -96,6 +105,26 @@ async function killInside(world, burst) {
     await application.stop("kill");
   };
   await Promise.all([burst(), kill()]);
+}
+
+/** Each failure of the balancer strikes an open, a poll and a send, while messages go both ways. */
+export async function failEachRequest(world) {
+  const { balancer, groups, sender } = world;
+  if (!balancer) return;
+  for (const failure of REQUEST_FAILURES) {
+    for (const action of ["open", "poll", "send"]) {
+      balancer.failures.set(action, failure);
+      // A cut could fall between two requests, and then leave the socket open.
+      if (action === "open") balancer.failures.set("poll", "resets it");
+      publish(world);
+      await sender.send(groups);
+      await world.until(
+        `the client's next ${action}`,
+        () => !balancer.failures.has(action),
+      );
+      await world.settle();
+    }
+  }
 }
 
 /** As a world's first step, this loses a session that has had no message. */

@@ -4,6 +4,7 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { REQUEST_FAILURES } from "./balancer.js";
 import { ROUTE_FAILURES } from "./token_route.js";
 import { ACCESS } from "./world.js";
 
@@ -168,6 +169,11 @@ export function mendLink(world) {
   if (world.dice.pick([true, false])) cut(world);
   world.note("the link is mended");
   world.link.mend();
+}
+
+export function failRequest({ dice, balancer }) {
+  const action = dice.pick(["open", "poll", "poll", "send", "send"]);
+  balancer.failures.set(action, dice.pick(REQUEST_FAILURES));
 }
 
 export function failRoute(world) {

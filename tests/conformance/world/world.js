@@ -5,8 +5,11 @@ import http from "node:http";
 
 import { Link } from "../../tools/js/link.js";
 import { judge } from "../judge/judge.js";
+import { actionOf } from "../wire/polling.js";
 import { showUrl, Tap } from "../wire/tap.js";
+import { isCheck } from "../wire/upgrade.js";
 import { Application } from "./application.js";
+import { Balancer } from "./balancer.js";
 import { Dice } from "./dice.js";
 import { Hub } from "./hub.js";
 import { Readers } from "./readers.js";
@@ -52,7 +55,10 @@ export class World extends Trial {
   hasChangedRights = false;
   /** The groups that the application begins to read through handles. It reads the others through their own readers. */
   handleGroups = [];
-  /** While this is set, it gets the path of each of the client's connections, which then fail. */
+  /** Only a world whose transport is `"http"` has one. */
+  balancer;
+  #transport;
+  /** While this is set, the client's connections fail, and it gets the path of each handshake. */
   #onIntercepted;
 
   /** `user` is a name that no other world on the deployment has. */
@@ -69,10 +75,12 @@ export class World extends Trial {
 
   /**
    * Starts the adapter `command`, but not yet its client, which must keep the promises of `level`. With `showsFrames`,
-   * the trace has the frames, and the client only uses the first gateway. All ends after test `t`.
+   * the trace has the frames, and the client only uses the first gateway. If `transport` is `"http"`, the client
+   * talks to all gateways through a `Balancer` instead. All ends after test `t`.
    */
-  async prepare(t, command, { level, showsFrames }) {
+  async prepare(t, command, { level, transport, showsFrames }) {
     const { groups, queue } = this;
+    this.#transport = transport;
     this.application = await Application.create(t, this, command);
     const promised = FEATURES_OF_LEVELS.slice(0, level).flat();
     this.features = [...this.application.features, ...promised];
@@ -108,6 +116,7 @@ export class World extends Trial {
     const settings = {
       route: this.route.url,
       protocol: protocol ?? (this.has("protobuf") ? chosen : "json"),
+      transport: this.#transport,
       responseTimeoutMs: RESPONSE_TIMEOUT_MS,
       outstandingMax: dice.pick([100, 100, 2]),
       isConsumer,
@@ -166,14 +175,17 @@ export class World extends Trial {
     await this.hub.request("DELETE", `connections/${connectionId}`);
   }
 
-  /** Keeps the client from the gateways, until `action` has run with the URL of its next connection. */
+  /** Keeps the client from the gateways, until `action` has run with the WebSocket URL of its next handshake. */
   async intercept(action) {
     let path;
     this.#onIntercepted = (one) => (path ??= one);
     this.link.cut();
     this.link.mend();
     await this.until("the client's next connection", () => path);
-    await action(new URL(path, this.hub.endpoint));
+    const url = new URL(path, this.hub.endpoint);
+    url.searchParams.delete("oncewire_http");
+    url.searchParams.delete("oncewire_subprotocol");
+    await action(url);
     this.#onIntercepted = undefined;
   }
 
@@ -183,6 +195,7 @@ export class World extends Trial {
     this.note("the faults end");
     this.link.mend();
     this.route.mend();
+    this.balancer?.failures.clear();
     await this.#restoreRights();
     application.database?.release();
     await application.restart();
@@ -232,10 +245,10 @@ export class World extends Trial {
 
   /** The link leads each connection to any of the gateways. */
   async #startLink(t, showsFrames) {
-    const interceptor = http.createServer(({ url }, response) => {
-      this.note(`a socket → GET ${showUrl(url)}`);
+    const interceptor = http.createServer(({ method, url }, response) => {
+      this.note(`a socket → ${method} ${showUrl(url)}`);
       this.note("a socket ← 502, by the kit");
-      this.#onIntercepted?.(url);
+      if (isHandshake(method, url)) this.#onIntercepted?.(url);
       // Otherwise a client with a pool would make each further attempt on this connection.
       response.writeHead(502, { connection: "close" }).end();
     });
@@ -243,7 +256,12 @@ export class World extends Trial {
     t.after(() => interceptor.close());
     const dice = new Dice(`${this.seed} gateways`);
     let targets = this.deployment.gateways;
-    if (showsFrames) targets = [await Tap.start(t, targets[0].address, this)];
+    if (this.#transport === "http") {
+      this.balancer = await Balancer.start(t, targets, this);
+      targets = [this.balancer];
+    } else if (showsFrames) {
+      targets = [await Tap.start(t, targets, this)];
+    }
     const get = () =>
       this.#onIntercepted
         ? `127.0.0.1:${interceptor.address().port}`
@@ -321,4 +339,8 @@ export class World extends Trial {
       return completed === jobs.length && jobs.every(hasBegun);
     });
   }
+}
+
+function isHandshake(method, url) {
+  return method === "GET" ? !isCheck(url) : actionOf(url) === "open";
 }
