@@ -110,6 +110,23 @@ impl ReconnectionTokens {
         AddressTag::new(u32::from_be_bytes(std::array::from_fn(|index| mac[index])))
     }
 
+    /// Returns the MAC for the key of a socket over HTTP, which has this `content`.
+    pub fn sign_socket_key(&self, content: &[u8]) -> [u8; 16] {
+        let mac = self.socket_key_mac(content).finalize().into_bytes();
+        std::array::from_fn(|index| mac[index])
+    }
+
+    /// Returns true if `sign_socket_key` gives `mac` for `content`. They are compared in constant time.
+    pub fn is_socket_key_signed(&self, content: &[u8], mac: &[u8; 16]) -> bool {
+        let expected = self.socket_key_mac(content);
+        expected.verify_truncated_left(mac).is_ok()
+    }
+
+    fn socket_key_mac(&self, content: &[u8]) -> Hmac<Sha256> {
+        let mac = self.keyed_mac.clone().chain_update(b"oncewire socket key");
+        mac.chain_update(content)
+    }
+
     /// Issues a token for the session `connection_id` in `hub`, whose log has the epoch `log_epoch`.
     ///
     /// The token never expires, so that a wrong wall clock can't end sessions. It becomes useless once its session

@@ -21,6 +21,7 @@
 //! accepts more data, so a slow socket only makes its own outbox grow, up to the outbox's size limit.
 //!
 //! A reader of Server-Sent Events passes steps 1 to 3 too, and counts as a socket. `sse` writes its response.
+//! Where a network blocks WebSockets, `http_socket` carries the bytes of step 4 in HTTP requests.
 //! `write_size` limits what `tls` and `sse` hold for clients that don't read.
 //!
 //! Imports between the submodules run one way. `tests/lint/architecture/mod.rs` has their order.
@@ -34,6 +35,7 @@
 //! upgrades.
 
 mod admission;
+mod http_socket;
 mod listener;
 mod origin;
 mod proxy;
@@ -133,6 +135,7 @@ pub async fn serve(
         accept_tasks.spawn(listener.run(tcp));
     }
     shared.spawn_until_shutdown(evacuate(Arc::clone(&shared)));
+    shared.tasks.spawn(Arc::clone(&shared.http_sockets).serve());
     shutdown.await;
     let drain = config.drain_duration();
     tracing::info!(

@@ -42,6 +42,14 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
     has_token || is_own_origin(origin, headers, &config.public_urls)
 }
 
+/// Returns true if the request's page is trusted with its visitor's cookies: it may connect without a token, or has the
+/// requested host. DNS rebinding gains nothing here, because a cookie belongs to a host name.
+pub(super) fn may_use_cookies(headers: &HeaderMap, config: &Config) -> bool {
+    let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
+    let origin = origin.and_then(|origin| Url::parse(origin).ok());
+    may_upgrade(headers, config, false) || origin.is_some_and(|url| is_requested(&url, headers))
+}
+
 /// Returns true if a plain GET may come from a page that has rebound its host name to this gateway.
 ///
 /// A browser sends no `Origin` with a GET to the page's own origin, and may send nothing else that tells it
@@ -125,10 +133,14 @@ fn is_own_origin(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool
     let Ok(origin_url) = Url::parse(origin) else {
         return false;
     };
+    has_fixed_address(&origin_url) && is_requested(&origin_url, headers)
+}
+
+/// Returns true if `origin` matches the `Host` header.
+fn is_requested(origin: &Url, headers: &HeaderMap) -> bool {
     // A proxy may have terminated TLS, so assume that the client used the page's scheme.
-    let requested_url = requested_url(origin_url.scheme(), headers);
-    has_fixed_address(&origin_url)
-        && requested_url.is_some_and(|requested_url| requested_url.origin() == origin_url.origin())
+    let requested_url = requested_url(origin.scheme(), headers);
+    requested_url.is_some_and(|requested_url| requested_url.origin() == origin.origin())
 }
 
 /// Returns the URL that has `scheme` and the host and port of the `Host` header.

@@ -64,6 +64,10 @@ pub(super) struct Query<'a> {
     client: Option<Cow<'a, str>>,
     /// True for `oncewire_delta=1`, with which a socket asks for `latest` values as deltas.
     pub takes_deltas: bool,
+    /// The `oncewire_http` of a request of the HTTP transport.
+    http: Option<Cow<'a, str>>,
+    /// The `oncewire_subprotocol` with which the HTTP transport opens a socket.
+    pub subprotocol: Option<Cow<'a, str>>,
     /// The names of the ignored parameters that begin with `oncewire_`. They are probably mistakes.
     pub unknown: Vec<Cow<'a, str>>,
 }
@@ -119,11 +123,18 @@ impl<'a> Query<'a> {
             ("oncewire_received", &mut self.received),
             ("oncewire_removals", &mut self.removals),
             ("oncewire_client", &mut self.client),
+            ("oncewire_http", &mut self.http),
+            ("oncewire_subprotocol", &mut self.subprotocol),
         ];
         let (_, field) = fields
             .into_iter()
             .find(|(expected, _)| name.eq_ignore_ascii_case(expected))?;
         Some(field)
+    }
+
+    /// Returns true if the client only wants to know whether a WebSocket gets through.
+    pub(super) fn is_check(&self) -> bool {
+        self.connection_id.as_deref() == Some("check") && self.reconnection_token.is_none()
     }
 
     /// Returns the rewind for the groups that a new session starts in, if the client asks for one.

@@ -40,7 +40,9 @@ const ORIGIN_BYTES_MAX: usize = 200;
 /// token was issued for a different one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum UpgradeError {
-    #[error("expected a WebSocket upgrade request, version 13")]
+    #[error(
+        "expected a WebSocket upgrade request, version 13. If the client has sent one, a proxy has removed its Upgrade header"
+    )]
     NotAnUpgrade,
     #[error("{}", .0.explanation())]
     Unsupported(UnsupportedProtocol),
@@ -87,6 +89,8 @@ pub(super) enum UpgradeError {
     Handler(#[from] ConnectError),
     #[error("the gateway has reached its connection limit")]
     SocketLimit,
+    #[error("this address has reached connections_per_address_max")]
+    AddressLimit,
     #[error("the gateway has reached its session or memory limit")]
     AtCapacity,
     #[error("the gateway has reached its hub limit: hubs_max, or the limit on open hubs")]
@@ -151,6 +155,7 @@ impl UpgradeError {
             Self::SocketLimit | Self::AtCapacity | Self::TooManyHubs => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
+            Self::AddressLimit => StatusCode::TOO_MANY_REQUESTS,
             Self::OtherSet(_) => StatusCode::MISDIRECTED_REQUEST,
             Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         }
@@ -462,7 +467,7 @@ fn metric_label(refusal: &UpgradeError) -> UpgradeRefusal {
         UpgradeError::Handler(ConnectError::Refused(_)) => UpgradeRefusal::Application,
         UpgradeError::Handler(ConnectError::Busy) => UpgradeRefusal::HandlerBusy,
         UpgradeError::Handler(_) => UpgradeRefusal::HandlerFailed,
-        UpgradeError::SocketLimit => UpgradeRefusal::ConnectionsMax,
+        UpgradeError::SocketLimit | UpgradeError::AddressLimit => UpgradeRefusal::ConnectionsMax,
         UpgradeError::AtCapacity => UpgradeRefusal::AtCapacity,
         UpgradeError::TooManyHubs => UpgradeRefusal::HubsMax,
         UpgradeError::OtherSet(_) => UpgradeRefusal::OtherSet,

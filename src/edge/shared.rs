@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::admission::{Admission, SocketBudget, SocketRegistry, client_network};
+use super::http_socket::HttpSockets;
 use super::refusal::RefusalReporter;
 use super::socket::{FaultInjector, Inflaters, PartialMessages};
 use crate::auth::ReconnectionTokens;
@@ -45,6 +46,8 @@ pub(super) struct Shared {
     pub disconnect_events: Arc<Pool>,
     /// The open sockets, so that they can be counted, limited and closed.
     pub sockets: Arc<SocketRegistry>,
+    /// Those of the sockets that use the HTTP transport.
+    pub http_sockets: Arc<HttpSockets>,
     /// Accounts for the memory of client messages that have arrived only in part.
     pub partial_messages: Arc<PartialMessages>,
     /// The turns for large compressed messages.
@@ -81,16 +84,19 @@ impl Shared {
         edge.engine
             .event_handlers()
             .limit_connections(Box::new(spare));
+        let shutdown_token = CancellationToken::new();
+        let signer = Arc::clone(&edge.reconnection_tokens);
         Arc::new(Self {
             admission,
             sockets,
+            http_sockets: HttpSockets::new(edge.engine.clone(), signer, shutdown_token.clone()),
             inflaters: Inflaters::new(),
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
             disconnect_events: Pool::new(DISCONNECT_EVENTS_MAX),
             delayed_sessions: KeyedSemaphore::new(1, usize::MAX),
             refusals: RefusalReporter::new(&edge.engine),
             tasks: TaskTracker::new(),
-            shutdown_token: CancellationToken::new(),
+            shutdown_token,
             edge,
         })
     }

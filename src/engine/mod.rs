@@ -96,6 +96,7 @@ use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
 
 use crate::config::{ActiveConfig, Config, EventFailure};
+pub use crate::store::Relay;
 use crate::store::{BlockingPool, Store, StoreError};
 use crate::telemetry::{Counters, LogThrottle};
 use clock::BootClock;
@@ -284,6 +285,11 @@ impl Engine {
     /// Returns the size of the largest message that a hub can store now, in bytes.
     pub fn message_bytes_max(&self, hub: &HubName) -> usize {
         self.0.store.message_bytes_max(hub)
+    }
+
+    /// Returns the way to call the other gateways, in a cluster.
+    pub fn relay(&self) -> Option<Arc<dyn Relay>> {
+        Some(self.0.store.cluster()?.relay())
     }
 
     /// Returns the metric counters, which the whole gateway shares.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use oncewire_core::log::{BootId, Heartbeat};
 use oncewire_protocol::wire::HubName;
@@ -38,6 +39,26 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Returns the state of the servers and streams, for display to operators.
     fn report(&self) -> BoxFuture<'static, Result<ClusterReport, StoreError>>;
+
+    /// Returns the way to call the other gateways.
+    fn relay(&self) -> Arc<dyn Relay>;
+}
+
+/// Answers a call of [`Relay::call`].
+pub type RelayHandler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
+
+/// Calls from one gateway to another. Nothing is stored, and a call arrives at most once.
+pub trait Relay: Send + Sync + 'static {
+    /// Returns the address of this gateway process, which no other process ever has.
+    fn address(&self) -> &str;
+
+    /// Sends `body`, which must not be empty, to the gateway at `address`, and returns its answer. Each may have 65 KiB.
+    /// Returns `None` within seconds if that gateway can't be reached, or dies. The caller needs a timeout all the same,
+    /// because a single message can be lost.
+    fn call(self: Arc<Self>, address: &str, body: Bytes) -> BoxFuture<'static, Option<Bytes>>;
+
+    /// Answers the calls to this gateway concurrently, until the future is dropped.
+    fn serve(self: Arc<Self>, handler: RelayHandler) -> BoxFuture<'static, ()>;
 }
 
 /// The outcome of [`Cluster::probe`].

@@ -55,7 +55,9 @@ mod old_formats;
 pub(crate) mod steps;
 
 pub use blocking::BlockingPool;
-pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
+pub use cluster::{
+    Cluster, ClusterReport, ProbeResult, Relay, RelayHandler, ReplicaReport, StreamReport,
+};
 pub use embedded::{
     BackupWriter, CONTROL_SOCKET, DIRECTORY_VERSION, DiskRestore, EmbeddedStore, HUBS_DIRECTORY,
     HubBackupOutcome, HubReport, OfflineLog, OfflineStore, RepairSpace, RepairedHub, ScanItem,

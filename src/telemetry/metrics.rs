@@ -91,6 +91,14 @@ metrics! {
     delta_plain_bytes: Counter = Counter::default() => "delta_plain_bytes",
     /// Bytes of the `latest` values that travelled as deltas, as they travelled.
     delta_sent_bytes: Counter = Counter::default() => "delta_sent_bytes",
+    /// Open sockets that use the HTTP transport instead of a WebSocket.
+    http_sockets: Gauge = Gauge::default() => "http_sockets",
+    /// Polls and sends of the HTTP transport that this gateway has received from clients.
+    http_socket_requests: Counter = Counter::default() => "http_socket_requests",
+    /// Requests of the HTTP transport that this gateway has forwarded to the gateway that has their socket.
+    http_socket_forwards: Counter = Counter::default() => "http_socket_forwards",
+    /// Polls and sends of the HTTP transport that have failed, after which the client resumes.
+    http_socket_failures: Counter = Counter::default() => "http_socket_failures",
     /// Transactions of clients and REST callers that took effect.
     transactions: Counter = Counter::default() => "transactions",
     /// Tombstones of ended sessions in the open hubs. Some may have expired.

@@ -9,6 +9,7 @@ mod events;
 mod failures;
 mod full_storage;
 mod handoff;
+mod http_sockets;
 mod lag;
 mod log;
 mod logins;

@@ -32,6 +32,7 @@ mod full_disk;
 pub mod full_store;
 mod handshake;
 mod history_pool;
+mod http_sockets;
 mod hubs;
 pub mod lag;
 mod limits;

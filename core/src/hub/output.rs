@@ -10,7 +10,7 @@ use crate::log::{
     CommandRefusal, Disconnected, EndReason, EventId, EventSubject, Page, Position,
     PresenceNotification, Record, RewindError, SubscriptionError, Time,
 };
-use crate::session::{PacingPing, PermissionError, Ping, Rejection, SharedOutbox};
+use crate::session::{PacingPing, PermissionError, Ping, Rejection, SharedOutbox, Transport};
 use crate::wire::{
     ConnectionId, EventName, Message, Metadata, Payload, RewindOutcome, Upstream, UserId,
 };
@@ -101,6 +101,12 @@ impl Attachment {
     pub fn enable_compression(&self) {
         let mut outbox = self.outbox.lock();
         outbox.enable_compression(self.session.attach_id);
+    }
+
+    /// Notes that this socket is not a plain WebSocket.
+    pub fn set_transport(&self, transport: Transport) {
+        let mut outbox = self.outbox.lock();
+        outbox.set_transport(self.session.attach_id, transport);
     }
 
     /// Sends `latest` messages to this socket as deltas, if its subprotocol is reliable.

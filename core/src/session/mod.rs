@@ -42,6 +42,7 @@ pub use outbox::{
     DELIVERY_BYTES, Deflation, DeliveryObserver, DeltaSizes, DeltaTask, FIRST_ACK_WAIT_MS,
     MembershipChange, OBSERVED_DELIVERIES_MAX, Outbox, PacingPing, Ping, ReaderEvent, SentItem,
     SessionCounters, SessionTotals, SharedMessage, SharedOutbox, SocketTimes, TransmitStatus,
+    Transport,
 };
 pub use permissions::StatePermission;
 pub use permissions::{

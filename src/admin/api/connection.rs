@@ -7,6 +7,7 @@ use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use oncewire_core::hub::{ClientState, SessionDetails, SessionSummary};
 use oncewire_core::log::{Audience, ClockOffset, Selection, Time};
+use oncewire_core::session::Transport;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use super::access::Caller;
@@ -145,11 +146,20 @@ pub(super) fn connection_row(
         state: state_name(session).to_owned(),
         connected_at: times.map(|times| format(times.attached_at())),
         last_heard_at: times.map(|times| format(times.heard_at())),
+        transport: session.transport.map(transport_name),
         node: session.node.as_ref().map(ToString::to_string),
         groups: session.groups,
         outbox_messages: session.outbox_messages,
         outbox_bytes: session.outbox_bytes,
         outbox_percent: session.outbox_millionths as f64 / 10_000.0,
+    }
+}
+
+fn transport_name(transport: Transport) -> &'static str {
+    match transport {
+        Transport::WebSocket => "websocket",
+        Transport::Http => "http",
+        Transport::EventSource => "sse",
     }
 }
 

@@ -131,6 +131,9 @@ pub struct Connection {
     /// Likewise, the time at which anything last arrived on that socket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_heard_at: Option<String>,
+    /// Likewise, the transport of that socket: `websocket`, `http` or `sse`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transport: Option<&'static str>,
     /// The gateway that holds the session, in a cluster.
     pub node: Option<String>,
     /// The number of groups that the session is in.

@@ -18,6 +18,12 @@ import {
 } from "./format.js";
 import { apiPath } from "./route.js";
 
+const TRANSPORTS = {
+  websocket: "WebSocket",
+  http: "HTTP long polling",
+  sse: "Server-Sent Events",
+};
+
 const FIELDS = {
   State: (connection) =>
     connection.hasEnded ? badge("ended") : state(connection),
@@ -25,6 +31,7 @@ const FIELDS = {
   "Last heard": ({ lastHeardAt }) => socketTime(lastHeardAt),
   Connection: (connection) => h("code", {}, connection.id),
   Hub: (connection) => connection.hub,
+  Transport: ({ transport }) => TRANSPORTS[transport],
   Subprotocol: (connection) => connection.subprotocol ?? "none (a raw client)",
   Pending: (connection) =>
     `${plural(connection.outboxMessages, "message")}, ${bytes(connection.outboxBytes)}`,

@@ -323,10 +323,10 @@ config_tables! {
         /// Cost: the gateway may buffer this many bytes for each connection while it reads a message.
         message_bytes_max: usize = MIB as usize, range: 1..=64 * MIB;
 
-        /// Maximum number of HTTP connections per listener. Idle connections are included, but WebSockets are
-        /// not. At the limit, the gateway finds the address that has the most idle connections, and closes that
-        /// address's oldest idle connection. If no connection is idle, the new connection gets status 503 with
-        /// a `Retry-After` header.
+        /// Maximum number of HTTP connections per listener. Idle connections are included, but not WebSockets, or
+        /// the connections of clients that poll over HTTP. At the limit, the gateway finds the address that has
+        /// the most idle connections, and closes that address's oldest idle connection. If no connection is idle,
+        /// the new connection gets status 503 with a `Retry-After` header.
         ///
         /// The gateway derives two more limits from `http_connections_max`. Each of them is twice this key's
         /// value. One limits the further connections that are still in their handshake. The other limits the
@@ -339,12 +339,12 @@ config_tables! {
         /// Maximum number of sockets in the gateway: WebSockets, Server-Sent Events, HTTP connections,
         /// unfinished handshakes and connections to event handlers together. On Linux, the default is one socket
         /// for each 32 KiB of the container's or machine's memory, which makes 32,768 for 1 GiB. With that
-        /// default, a reader of Server-Sent Events takes the place of three sockets (96 KiB). On other systems,
-        /// there is no default.
+        /// default, a reader of Server-Sent Events takes the place of three sockets (96 KiB), and a client that
+        /// polls over HTTP that of seven. On other systems, there is no default.
         ///
         /// The gateway's open files count towards `sockets_max` too. If the operating system's limit on open
-        /// files is lower, that limit applies instead. Whichever limit applies, the gateway reserves about a
-        /// tenth of it for clients that resume their sessions, for HTTP requests and for the health check.
+        /// files is lower, that limit applies instead. Whichever limit applies, the gateway reserves 5 % of
+        /// it for clients that resume their sessions, and up to 512 more for HTTP requests and the health check.
         ///
         /// Danger: `message_memory_bytes_max` does not cover the memory of idle sockets. With too many of them,
         /// the operating system kills the gateway.
@@ -362,7 +362,8 @@ config_tables! {
         connect_calls_max: usize = 128, range: 4..=4096;
 
         /// Maximum number of connections from one IPv4 address or one IPv6 /64 network, including WebSockets.
-        /// The gateway immediately closes any further connection from there. By default, there is no limit.
+        /// The gateway immediately closes any further connection from there. A client that polls over HTTP counts
+        /// as up to three. By default, there is no limit.
         ///
         /// Danger: clients share one address if they are behind the same NAT router, or behind a proxy that
         /// is not in `trusted_proxies`.

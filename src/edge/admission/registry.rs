@@ -24,8 +24,8 @@ use crate::telemetry::{Counters, Eviction, LogThrottle};
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which a drain checks for sockets to close.
 const DRAIN_TICK: Duration = Duration::from_millis(10);
-/// A reader of Server-Sent Events keeps the buffers of its HTTP connection, which take the memory of this many further
-/// sockets.
+/// The buffers of an HTTP connection take the memory of this many further sockets. A reader of Server-Sent Events has such a
+/// connection, and a socket over HTTP has up to two.
 const READER_EXTRA_SLOTS: usize = 2;
 
 /// The sockets that are open or about to be.
@@ -182,6 +182,27 @@ impl SocketRegistry {
             sockets: Arc::clone(self),
             key,
         })
+    }
+
+    /// Reserves a slot for a connection that carries the requests of a socket over HTTP, and charges it to `owner`. That works
+    /// even at the limit and during shutdown, because the socket exists. Confirm the slot like that of a resume. An eviction
+    /// calls `abort`.
+    pub fn reserve_for_connection(
+        self: &Arc<Self>,
+        owner: Account,
+        abort: impl FnOnce() + Send + 'static,
+    ) -> SocketSlot {
+        let mut state = self.state.lock();
+        let key = state.slots.insert(SlotEntry {
+            abort: Some(Box::new(abort)),
+            ..SlotEntry::default()
+        });
+        state.charge(key, Some(owner));
+        state.set_extra_slots(key, READER_EXTRA_SLOTS);
+        SocketSlot {
+            sockets: Arc::clone(self),
+            key,
+        }
     }
 
     /// Returns the number of sockets that the file descriptor limit allows.

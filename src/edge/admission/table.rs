@@ -23,7 +23,8 @@
 //!
 //! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit. All
 //! other stages except `Exempt` and `Streaming` share the HTTP connection limit (`http_connections_max`). A connection that
-//! counts against a limit occupies one of its slots.
+//! counts against a limit occupies one of its slots. One that has carried a poll or a send of the HTTP transport counts as a
+//! socket instead, in every stage, until it carries another kind of request.
 //!
 //! A connection is evictable while it waits for its client or for its turn to read, but never while its request runs. At a
 //! limit, the table evicts (closes) the oldest evictable connection of the address that has the most evictable
@@ -39,12 +40,13 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use futures_util::task::AtomicWaker;
-use oncewire_core::session::HubId;
+use oncewire_core::session::{Account, HubId};
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;
 
 use super::Rejection;
+use super::registry::{SocketRegistry, SocketSlot};
 use super::slots::RankedSlots;
 use crate::auth::Payer;
 
@@ -53,7 +55,7 @@ use crate::auth::Payer;
 pub enum Stage {
     /// Waiting for the head (request line and headers) of the first request.
     AwaitingRequest,
-    /// The first request is an upgrade and is being processed.
+    /// The first request is an upgrade and is being processed, or any request opens a socket over HTTP.
     Upgrading,
     /// An upgrade that counts against neither the handshake limit nor the HTTP connection limit, for one of
     /// these reasons:
@@ -156,6 +158,8 @@ struct ConnectionEntry {
     /// The holder when the connection entered this stage.
     holder: Holder,
     stage: Stage,
+    /// The limit that the connection counts against, if any.
+    class: Option<LimitClass>,
     /// The table's ticket number when the connection entered this stage.
     ticket: u64,
     signals: Arc<Signals>,
@@ -202,16 +206,23 @@ impl State {
         }
     }
 
-    fn release_slot(&mut self, holder: Holder, stage: Stage, ticket: u64) {
-        if let Some(class) = stage.class() {
+    fn release_slot(&mut self, holder: Holder, class: Option<LimitClass>, ticket: u64) {
+        if let Some(class) = class {
             let slots = self.slots(class);
             slots.used -= 1;
             slots.evictable.remove((), holder, ticket);
         }
     }
 
-    fn occupy_slot(&mut self, key: DefaultKey, holder: Holder, stage: Stage, ticket: u64) {
-        if let Some(class) = stage.class() {
+    fn occupy_slot(&mut self, key: DefaultKey) {
+        if let Some(&ConnectionEntry {
+            holder,
+            stage,
+            class: Some(class),
+            ticket,
+            ..
+        }) = self.entries.get(key)
+        {
             let slots = self.slots(class);
             slots.used += 1;
             if stage.is_evictable() {
@@ -232,7 +243,7 @@ impl State {
             return false;
         };
         if let Some(entry) = self.entries.remove(key) {
-            self.release_slot(entry.holder, entry.stage, entry.ticket);
+            self.release_slot(entry.holder, entry.class, entry.ticket);
             self.evicting_count += 1;
             entry.signals.close_reason.get_or_init(|| reason);
             entry.signals.evicted.notify_one();
@@ -275,19 +286,20 @@ impl ConnectionTable {
             stage_visit,
             ..Signals::default()
         });
-        let holder = (address, None);
         let entry = ConnectionEntry {
-            holder,
+            holder: (address, None),
             stage: Stage::AwaitingRequest,
+            class: Some(LimitClass::Handshake),
             ticket,
             signals: Arc::clone(&signals),
         };
         let key = state.entries.insert(entry);
-        state.occupy_slot(key, holder, Stage::AwaitingRequest, ticket);
+        state.occupy_slot(key);
         Some(Arc::new(StageHandle {
             table: Arc::clone(self),
             key,
             signals,
+            socket_slot: Mutex::default(),
         }))
     }
 
@@ -339,6 +351,8 @@ pub struct StageHandle {
     table: Arc<ConnectionTable>,
     key: DefaultKey,
     signals: Arc<Signals>,
+    /// Set while the connection counts as a socket of this account.
+    socket_slot: Mutex<Option<(Account, SocketSlot)>>,
 }
 
 /// A guard for the `Upgrading` stage. If the connection is still in that stage, dropping the guard moves it
@@ -379,7 +393,45 @@ impl StageHandle {
     /// Records a request that is not an upgrade. Returns false if the HTTP connection limit is reached and no
     /// connection can be evicted, or if this connection was evicted.
     pub fn start_request(&self) -> bool {
+        *self.socket_slot.lock() = None;
         self.set_stage(Stage::Handling)
+    }
+
+    /// Like `start_request`, for a poll or a send of the HTTP transport. A connection that counts as a socket goes on doing so.
+    pub fn start_exchange(&self) -> bool {
+        self.set_stage(Stage::Handling)
+    }
+
+    /// Counts the connection as a socket of `owner`, and no longer against the HTTP connection limit. That lasts while it is
+    /// idle, or a message to thousands of clients would evict their connections, and those of REST callers. Returns true if the
+    /// count is new, and so needs [`StageHandle::confirm_socket`].
+    pub fn count_as_socket(&self, registry: &Arc<SocketRegistry>, owner: Account) -> bool {
+        let mut socket_slot = self.socket_slot.lock();
+        if socket_slot.as_ref().is_some_and(|(old, _)| *old == owner) {
+            return false;
+        }
+        let signals = Arc::clone(&self.signals);
+        let cut = move || signals.evicted.notify_one();
+        *socket_slot = Some((owner, registry.reserve_for_connection(owner, cut)));
+        drop(socket_slot);
+        self.set_stage(Stage::Handling);
+        true
+    }
+
+    /// Makes room among the sockets for a connection that counts as one. Returns false if the connection must be closed.
+    pub fn confirm_socket(&self) -> bool {
+        let mut socket_slot = self.socket_slot.lock();
+        socket_slot
+            .as_mut()
+            .is_some_and(|(owner, slot)| slot.confirm_resume(*owner))
+    }
+
+    /// Moves the connection to `Upgrading`, for a request that opens a socket. Returns `None` if the handshake limit is reached
+    /// and no connection can be evicted, or if this connection was evicted.
+    pub fn start_handshake(self: &Arc<Self>) -> Option<UpgradingGuard> {
+        *self.socket_slot.lock() = None;
+        let has_started = self.set_stage(Stage::Upgrading);
+        has_started.then(|| UpgradingGuard(Arc::clone(self)))
     }
 
     /// Records an upgrade request.
@@ -390,8 +442,7 @@ impl StageHandle {
     /// * If the connection was evicted, returns `None`.
     pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
         if self.stage() == Stage::AwaitingRequest {
-            let has_started = self.set_stage(Stage::Upgrading);
-            return has_started.then(|| UpgradingGuard(Arc::clone(self)));
+            return self.start_handshake();
         }
         self.start_request();
         None
@@ -476,12 +527,14 @@ impl StageHandle {
     /// not, another connection may be evicted to free a slot. Returns false if no slot can be freed, or if
     /// this connection was evicted.
     fn set_stage(&self, to: Stage) -> bool {
+        let class = to.class().filter(|_| self.socket_slot.lock().is_none());
         let mut state = self.table.state.lock();
-        let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else {
+        let Some(entry) = state.entries.get(self.key) else {
             return false;
         };
-        if let Some(class) = to.class()
-            && from.class() != Some(class)
+        let (from, previous_class) = (entry.stage, entry.class);
+        if let Some(class) = class
+            && previous_class != Some(class)
             && !self.table.ensure_capacity(&mut state, class)
         {
             return false;
@@ -492,11 +545,11 @@ impl StageHandle {
         };
         let previous_ticket = std::mem::replace(&mut entry.ticket, ticket);
         entry.stage = to;
+        entry.class = class;
         let previous_holder = entry.holder;
         entry.holder.1 = self.payer().get().map(|payer| payer.hub);
-        let holder = entry.holder;
-        state.release_slot(previous_holder, from, previous_ticket);
-        state.occupy_slot(self.key, holder, to, ticket);
+        state.release_slot(previous_holder, previous_class, previous_ticket);
+        state.occupy_slot(self.key);
         self.signals
             .stage_visit
             .store(StageVisitId::new(to, ticket).0, Ordering::Relaxed);
@@ -524,7 +577,7 @@ impl Drop for StageHandle {
             state.evicting_count -= 1;
             return;
         };
-        state.release_slot(entry.holder, entry.stage, entry.ticket);
+        state.release_slot(entry.holder, entry.class, entry.ticket);
         drop(state);
         self.notify_if_slot_freed(entry.stage, None);
     }

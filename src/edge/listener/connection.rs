@@ -33,6 +33,7 @@ use super::timeouts::{AsTcpStream, TimeoutStream, Timeouts};
 use super::{Listener, watch_body};
 use crate::config::Scheme;
 use crate::edge::admission::{Capacity, Permit, Rejection, Stage, StageHandle};
+use crate::edge::http_socket::Operation;
 use crate::edge::query::Query;
 use crate::edge::tls::{Acceptor, ClientCertificate};
 use crate::edge::{origin, proxy, sse};
@@ -338,14 +339,7 @@ impl Connection {
         // The request gets only a clone of `permit`, because a handler may drop the request early, and the
         // client must stay counted until the response is ready.
         request.extensions_mut().insert(permit.clone());
-        if sse::is_route(request.uri()) || request.headers().contains_key(UPGRADE) {
-            request
-                .extensions_mut()
-                .insert(Arc::clone(&self.stage_handle));
-            if let Some(guard) = self.stage_handle.start_upgrade() {
-                request.extensions_mut().insert(Arc::new(guard));
-            }
-        } else if !self.stage_handle.start_request() {
+        if !self.start_request(&mut request) {
             self.report_rejection(Rejection::HttpConnectionLimit);
             return rejection_response(Rejection::HttpConnectionLimit);
         }
@@ -368,6 +362,27 @@ impl Connection {
             response.headers_mut().insert(CONNECTION, close);
         }
         response
+    }
+
+    /// Moves the connection to the stage for `request`. Returns false if the table has no room for it.
+    fn start_request(&self, request: &mut Request<Incoming>) -> bool {
+        let stage_handle = &self.stage_handle;
+        let is_upgrade = sse::is_route(request.uri()) || request.headers().contains_key(UPGRADE);
+        let (guard, has_room) = match Operation::of(request) {
+            Some(Operation::Open) => {
+                let guard = stage_handle.start_handshake();
+                let has_room = guard.is_some();
+                (guard, has_room)
+            }
+            Some(Operation::Poll | Operation::Send) => (None, stage_handle.start_exchange()),
+            None if is_upgrade => (stage_handle.start_upgrade(), true),
+            None => return stage_handle.start_request(),
+        };
+        request.extensions_mut().insert(Arc::clone(stage_handle));
+        if let Some(guard) = guard {
+            request.extensions_mut().insert(Arc::new(guard));
+        }
+        has_room
     }
 }
 
@@ -402,11 +417,15 @@ fn has_valid_transfer_encoding(headers: &HeaderMap) -> bool {
     is_chunked && encodings.next().is_none()
 }
 
-/// Returns true if the request is an upgrade that asks to resume a session. Its token is not checked.
+/// Returns true if the request asks to resume a session, or continues a socket over HTTP. Its secret is not checked.
 fn is_resume<B>(request: &Request<B>) -> bool {
     let query = Query::parse(request.uri().query().unwrap_or_default());
-    request.headers().contains_key(UPGRADE)
-        && query.is_ok_and(|query| query.connection_id.is_some())
+    let names_session = query.is_ok_and(|query| query.connection_id.is_some());
+    match Operation::of(request) {
+        Some(Operation::Poll | Operation::Send) => true,
+        Some(Operation::Open) => names_session,
+        None => names_session && request.headers().contains_key(UPGRADE),
+    }
 }
 
 /// Builds the response to a request that is rejected before routing. The body never quotes the request.

@@ -44,10 +44,11 @@ pub(super) use compression::{Inflaters, accept_compression};
 use faults::FaultSocket;
 pub use faults::{Fault, FaultInjector, SocketFilter};
 use parser::ParserSettings;
-pub(super) use partial_messages::PartialMessages;
+pub(super) use partial_messages::{PARTIAL_MESSAGE_BYTES_MIN, PartialMessages};
 use reader::Reader;
 pub(super) use sdk::{Candidate, NamedSdk};
-use streams::{PlainStream, Reset, TlsStream};
+pub(super) use streams::Reset;
+use streams::{PlainStream, TlsStream};
 use writer::{ReadHalf, Writer};
 
 /// The time that a client gets to read the remaining output and reply to a close frame.
@@ -140,7 +141,7 @@ impl SocketSetup<'_> {
     }
 
     /// Wraps the connection for fault injection if the hub has an injector, and spawns the task.
-    fn start_on(
+    pub(super) fn start_on(
         mut self,
         stream: impl AsyncRead + AsyncWrite + Reset + Unpin + Send + Sync + 'static,
     ) {

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use crate::edge::tls;
 
 /// A connection that can be reset.
-pub(super) trait Reset {
+pub(in crate::edge) trait Reset {
     /// Makes the drop of the connection discard what is unsent. Otherwise the kernel keeps that for minutes, for a client
     /// that does not read. Azure's Python SDK doesn't resume after a reset, so this is only for a session that is over.
     fn reset_on_drop(&self);

@@ -10,6 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_core::log::{Position, Rewind};
+use oncewire_core::session::Transport;
 use oncewire_protocol::wire::{GroupName, Subprotocol};
 
 use super::new_session::GroupReader;
@@ -106,6 +107,7 @@ async fn accept(
     let stage_handle: Option<Arc<StageHandle>> = head.extensions.remove();
     let stage_handle = stage_handle.ok_or(UpgradeError::Unavailable)?;
     stage_handle.start_streaming();
+    socket.attachment().set_transport(Transport::EventSource);
     slot.mark_open(&socket.attachment().outbox, handshake.permit.take());
     let ping_seconds = handshake.config.hub(hub.as_str()).websocket_ping_seconds;
     let writer = sse::EventWriter {

@@ -36,12 +36,14 @@
 //! * If only the access token of a resume is refused, the close code is 4001. The session stays as it is.
 //! * A resume that can't be decided now gets 503, so that the client tries again.
 //! * A client of Server-Sent Events gets an endless 200 response instead of the 101. See `event_source`.
+//! * A client of the HTTP transport gets a key instead of the 101. See `http_open`.
 //! * A `HEAD` request without an `Upgrade` header only asks whether the gateway accepts sockets. See
 //!   `respond_to_probe`.
 
 mod connect_event;
 mod event_source;
 mod handler_call;
+mod http_open;
 mod new_session;
 mod renewal;
 mod request;
@@ -64,14 +66,16 @@ use axum::routing::any;
 use bytes::Bytes;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use oncewire_core::driver::socket::frames;
 use oncewire_protocol::wire::raw::RawTarget;
-use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol, UserId};
+use oncewire_protocol::wire::{Close, ConnectionId, HubName, Subprotocol, UserId};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::admission::{Permit, SocketSlot, StageHandle, UpgradingGuard};
+use super::http_socket::{Endpoint, Operation};
 use super::listener::TimeoutStream;
 use super::query::Query;
 use super::refusal::{RequestInfo, UpgradeError};
@@ -146,6 +150,9 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
     if request.method() == Method::HEAD && !request.headers().contains_key(UPGRADE) {
         return respond_to_probe(&shared);
     }
+    if let Some(operation) = Operation::of(&request) {
+        return respond_over_http(shared, path_hub, operation, request).await;
+    }
     let request_info = describe(&request, path_hub);
     let (mut head, _) = request.into_parts();
     let mut handshake = Handshake::new(&shared, &mut head, request_info);
@@ -167,6 +174,23 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
             refusal.into_response()
         }
     }
+}
+
+async fn respond_over_http(
+    shared: Arc<Shared>,
+    path_hub: Option<&str>,
+    operation: Operation,
+    request: Request,
+) -> Response {
+    // Boxed, so that an upgrade's future does not grow.
+    if operation == Operation::Open {
+        return Box::pin(http_open::respond(shared, path_hub, request)).await;
+    }
+    let endpoint = Endpoint {
+        sockets: &shared.http_sockets,
+        registry: &shared.sockets,
+    };
+    Box::pin(endpoint.respond(operation, request)).await
 }
 
 /// Tells a page whether it is worth opening a socket. Firefox delays each WebSocket after a failed one, but not an
@@ -254,7 +278,7 @@ impl Handshake {
         }
     }
 
-    /// Validates the request, and opens or resumes its session. Returns the 101 response and the arguments
+    /// Handles a WebSocket's upgrade request. Returns the 101 response and the arguments
     /// for [`Handshake::complete`]. A resume that can never succeed also gets a 101, with
     /// `Outcome::ResumeRefused`.
     async fn accept(
@@ -265,9 +289,27 @@ impl Handshake {
         if is_socket_io(&head.uri) {
             return Err(UpgradeError::Unsupported(UnsupportedProtocol::SocketIo));
         }
+        let websocket_key = request::websocket_key(&head).ok_or(UpgradeError::NotAnUpgrade)?;
+        let on_upgrade = head.extensions.remove::<OnUpgrade>();
+        let on_upgrade = on_upgrade.ok_or(UpgradeError::NotAnUpgrade)?;
+        let (outcome, selection) = self.attach(&head, path_hub).await?;
+        if let Outcome::Attached(client) = &outcome {
+            self.negotiate_compression(&head, client);
+        }
+        let subprotocol_name = selection.offered_name.as_deref();
+        let response = switching_protocols(&websocket_key, subprotocol_name, self.compression);
+        Ok((response, on_upgrade, outcome))
+    }
+
+    /// Validates a request for a socket of either transport, and opens or resumes its session.
+    async fn attach(
+        &mut self,
+        head: &Parts,
+        path_hub: Option<&str>,
+    ) -> Result<(Outcome, SubprotocolSelection), UpgradeError> {
         let now = engine::wall_clock().unix_seconds();
         let validation = validate(
-            &head,
+            head,
             path_hub,
             &self.shared.edge.identity,
             &self.config,
@@ -275,20 +317,15 @@ impl Handshake {
         );
         let validated = self.with_deadline(validation).await;
         let UpgradeRequest {
-            websocket_key,
             mut selection,
             kind,
             takes_deltas,
-        } = validated.inspect_err(|refusal| self.note_refused_user(&head, refusal))?;
-        let on_upgrade = head
-            .extensions
-            .remove::<OnUpgrade>()
-            .ok_or(UpgradeError::NotAnUpgrade)?;
+        } = validated.inspect_err(|refusal| self.note_refused_user(head, refusal))?;
         self.refuse_if_closing()?;
         let outcome = match kind {
             UpgradeKind::NewSession(params) => {
                 let is_extended = params.client_id.is_some();
-                let client = self.open_session(&head, params, selection, None).await?;
+                let client = self.open_session(head, params, selection, None).await?;
                 // The application's `connect` event handler may have chosen another subprotocol.
                 selection = client.selection.clone();
                 if is_extended {
@@ -300,19 +337,18 @@ impl Handshake {
             UpgradeKind::Resume(mut params) => {
                 params.options.acknowledges_slowly = self.sdk == Some(NamedSdk::Java);
                 params.options.retries_late = self.sdk == Some(NamedSdk::Python);
-                resume::resume(self, &head, &params, &selection).await?
+                resume::resume(self, head, &params, &selection).await?
             }
             UpgradeKind::MalformedResume => resume::refuse_malformed(self),
+            UpgradeKind::Check => Outcome::ResumeRefused(frames::close(&Close::RECOVERY_REFUSED)),
         };
-        if let Outcome::Attached(client) = &outcome {
-            self.negotiate_compression(&head, client);
-            if takes_deltas && self.config.hub(client.hub.as_str()).deltas {
-                client.socket.attachment().enable_deltas();
-            }
+        if let Outcome::Attached(client) = &outcome
+            && takes_deltas
+            && self.config.hub(client.hub.as_str()).deltas
+        {
+            client.socket.attachment().enable_deltas();
         }
-        let subprotocol_name = selection.offered_name.as_deref();
-        let response = switching_protocols(&websocket_key, subprotocol_name, self.compression);
-        Ok((response, on_upgrade, outcome))
+        Ok((outcome, selection))
     }
 
     /// Notes the user of the request's access token, if `refusal` shows that the token's signature is good.
@@ -446,22 +482,12 @@ impl Handshake {
     /// `_fault_guard` is `Some` if fault injection, a testing feature, is enabled. While the guard is held, a
     /// request to inject a fault waits, so that it does not miss this socket.
     async fn complete(
-        self,
+        mut self,
         on_upgrade: OnUpgrade,
         outcome: Outcome,
         _fault_guard: Option<TaskTrackerToken>,
     ) {
-        let Self {
-            shared,
-            config,
-            request_info: RequestInfo { peer, .. },
-            deadline,
-            handshake_slot,
-            permit,
-            compression,
-            sdk,
-        } = self;
-        let Ok(Ok(upgraded)) = timeout_at(deadline, on_upgrade).await else {
+        let Ok(Ok(upgraded)) = timeout_at(self.deadline, on_upgrade).await else {
             return tracing::debug!("the upgrade was not completed");
         };
         let Some((stream, stage_handle, read_ahead)) = unwrap_upgraded(upgraded) else {
@@ -472,14 +498,24 @@ impl Handshake {
             Outcome::ResumeRefused(frames) => {
                 socket::refuse_resume(stream, &frames, &stage_handle).await;
                 if let Some(reason) = stage_handle.close_reason()
-                    && let Some(peer) = peer
+                    && let Some(peer) = self.request_info.peer
                 {
-                    shared.admission.report_rejection(reason, peer);
+                    self.shared.admission.report_rejection(reason, peer);
                 }
                 return;
             }
         };
-        drop((handshake_slot, stage_handle));
+        drop((self.handshake_slot.take(), stage_handle));
+        self.socket_setup(*client, &read_ahead).start(stream);
+    }
+
+    /// Marks the client's socket as open, and returns what its task needs. `read_ahead` has followed the request.
+    fn socket_setup<'a>(
+        &'a mut self,
+        client: AttachedClient,
+        read_ahead: &'a [u8],
+    ) -> socket::SocketSetup<'a> {
+        let (shared, config, sdk) = (&self.shared, &self.config, self.sdk);
         let AttachedClient {
             hub,
             connection_id,
@@ -488,8 +524,8 @@ impl Handshake {
             socket,
             mut slot,
             ..
-        } = *client;
-        slot.mark_open(&socket.attachment().outbox, permit);
+        } = client;
+        slot.mark_open(&socket.attachment().outbox, self.permit.take());
         let settings = socket::Settings {
             encoding: selection.subprotocol.encoding(),
             raw_target,
@@ -514,21 +550,20 @@ impl Handshake {
             hub,
             principal: socket.principal(),
             connection_id,
-            peer,
+            peer: self.request_info.peer,
             partial_messages: Arc::clone(&shared.partial_messages),
             engine: shared.edge.engine.clone(),
-            has_compression: compression.is_some(),
+            has_compression: self.compression.is_some(),
             inflaters: Arc::clone(&shared.inflaters),
         });
         socket::SocketSetup {
             tasks: &shared.tasks,
-            read_ahead: &read_ahead,
+            read_ahead,
             socket,
             slot,
             info,
             settings,
         }
-        .start(stream);
     }
 }
 

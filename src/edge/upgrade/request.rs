@@ -30,8 +30,6 @@ const WEBSOCKET_KEY_BYTES: usize = 16;
 
 /// A valid upgrade request.
 pub(super) struct UpgradeRequest {
-    /// The client's `Sec-WebSocket-Key`, from which `Sec-WebSocket-Accept` is derived.
-    pub websocket_key: String,
     /// The negotiated subprotocol.
     pub selection: SubprotocolSelection,
     /// A new session or a resume.
@@ -67,6 +65,8 @@ pub(super) enum UpgradeKind {
     Resume(ResumeParams),
     /// A resume that is malformed and can never succeed. The socket is upgraded only to be closed (R10).
     MalformedResume,
+    /// A test of whether WebSockets get through. It is closed like a malformed resume, but is no fault.
+    Check,
 }
 
 /// The parameters of a new session.
@@ -99,8 +99,8 @@ pub(super) struct ResumeParams {
     pub forgets_tombstone: bool,
 }
 
-/// Validates an upgrade request. `path_hub` is the decoded hub name from the path, and takes precedence over
-/// the hub in the query.
+/// Validates a request for a socket, apart from what [`websocket_key`] checks. `path_hub` is the decoded hub name from the
+/// path, and takes precedence over the hub in the query.
 pub(super) async fn validate(
     request: &request::Parts,
     path_hub: Option<&str>,
@@ -108,17 +108,18 @@ pub(super) async fn validate(
     config: &Config,
     now_unix_seconds: u64,
 ) -> Result<UpgradeRequest, UpgradeError> {
-    let websocket_key = websocket_key(request).ok_or(UpgradeError::NotAnUpgrade)?;
+    let query = Query::parse(request.uri.query().unwrap_or_default());
     // Check the `Origin` header as if the client had an access token, which is what `true` means here. The
-    // stricter check for anonymous clients follows in `authenticate`.
-    if !may_upgrade(&request.headers, config, true) {
+    // stricter check for anonymous clients follows in `authenticate`. A page would take a refused check for a block.
+    let is_check = query.as_ref().is_ok_and(Query::is_check);
+    if !is_check && !may_upgrade(&request.headers, config, true) {
         return Err(UpgradeError::ForeignOrigin);
     }
-    let query = Query::parse(request.uri.query().unwrap_or_default())?;
+    let query = query?;
     let hub = path_hub
         .or(query.hub.as_deref())
         .filter(|hub| !hub.trim().is_empty())
-        .ok_or(UpgradeError::NoHub)?;
+        .ok_or(UpgradeError::NoHub);
     let offer = offered_subprotocols(&request.headers);
     let is_resume = query.connection_id.is_some();
     let (subprotocol, offered_name) = negotiate(&offer, is_resume).unzip();
@@ -126,14 +127,16 @@ pub(super) async fn validate(
         subprotocol: subprotocol.unwrap_or(Subprotocol::Raw),
         offered_name: offered_name.map(str::to_owned),
     };
-    let kind = if is_resume {
-        parse_resume(hub, &query, selection.subprotocol)?
+    let kind = if is_check {
+        UpgradeKind::Check
+    } else if is_resume {
+        parse_resume(hub?, &query, selection.subprotocol)?
     } else {
-        let params = authenticate(request, hub, &query, identity, config, now_unix_seconds).await?;
+        let params =
+            authenticate(request, hub?, &query, identity, config, now_unix_seconds).await?;
         UpgradeKind::NewSession(params)
     };
     Ok(UpgradeRequest {
-        websocket_key,
         selection,
         kind,
         takes_deltas: query.takes_deltas,
@@ -157,7 +160,7 @@ pub(super) fn offered_subprotocols(headers: &HeaderMap) -> String {
 }
 
 /// Returns `Sec-WebSocket-Key` if the request is a valid WebSocket upgrade (RFC 6455, section 4.2.1).
-fn websocket_key(request: &request::Parts) -> Option<String> {
+pub(super) fn websocket_key(request: &request::Parts) -> Option<String> {
     let headers = &request.headers;
     let has_token = |name: &HeaderName, token: &str| {
         joined_header(headers, name)

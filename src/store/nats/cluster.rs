@@ -21,10 +21,11 @@ use super::log::NatsLog;
 use super::losses::LossTracker;
 use super::records::fetcher::Fetcher;
 use super::records::record_batch::RecordBatch;
+use super::relay::NatsRelay;
 use super::{placement, validation};
 use crate::store::error::Result;
 use crate::store::{
-    Cluster, ClusterReport, Log, ProbeResult, ReplicaReport, StoreError, StoreErrorCause,
+    Cluster, ClusterReport, Log, ProbeResult, Relay, ReplicaReport, StoreError, StoreErrorCause,
     StreamReport,
 };
 
@@ -44,6 +45,7 @@ pub struct NatsCluster {
     pub heartbeats: Arc<NatsLog>,
     /// Tracks the hubs whose logs have lost history, for the status report.
     pub losses: Arc<LossTracker>,
+    pub relay: Arc<NatsRelay>,
 }
 
 impl NatsCluster {
@@ -166,6 +168,10 @@ impl Cluster for NatsCluster {
             connection.with_retries(read).await
         }
         .boxed()
+    }
+
+    fn relay(&self) -> Arc<dyn Relay> {
+        Arc::clone(&self.relay) as Arc<dyn Relay>
     }
 
     fn clock_skew_ms(&self) -> Option<i64> {

@@ -27,6 +27,7 @@ mod losses;
 mod pages;
 mod placement;
 mod records;
+mod relay;
 mod restore;
 mod settings;
 mod upgrade;
@@ -58,6 +59,7 @@ use key_value::KeyValueStore;
 use layout::StreamKind;
 use log::NatsLog;
 use losses::LossTracker;
+use relay::NatsRelay;
 use settings::{RECORD_OVERHEAD_BYTES, Timeouts};
 
 /// The maximum number of concurrent checks for a hub's existence; further ones wait. Unauthenticated clients
@@ -230,6 +232,7 @@ impl NatsStore {
             connection: Arc::clone(&connection),
             heartbeats,
             losses: Arc::clone(&losses),
+            relay: Arc::new(NatsRelay::new(connection.requester.clone())),
         };
         Ok(Self {
             cluster: Arc::new(cluster),

@@ -174,6 +174,7 @@ const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
             "admission",
             "socket",
             "sse",
+            "http_socket",
             "listener",
             "shared",
             "upgrade",

@@ -8,7 +8,9 @@ use std::ops::Bound;
 use crate::hub::machine::Hub;
 use crate::hub::state::session::{Phase, Session};
 use crate::log::{MemberState, NodeCheckpoint, NodeName, SessionToken};
-use crate::session::{ClientState, Outbox, Principal, RoleNames, SessionTotals, SocketTimes};
+use crate::session::{
+    ClientState, Outbox, Principal, RoleNames, SessionTotals, SocketTimes, Transport,
+};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`
@@ -69,6 +71,8 @@ pub struct SessionSummary {
     pub is_away: bool,
     /// The times of the client's socket, if it has one on this gateway.
     pub socket_times: Option<SocketTimes>,
+    /// The transport of that socket.
+    pub transport: Option<Transport>,
     /// The gateway that holds the session, in a cluster.
     pub node: Option<NodeName>,
     /// The number of groups that the session is in.
@@ -244,6 +248,7 @@ impl Hub {
             is_silent: outbox.is_silent(),
             is_away: session.is_away,
             socket_times: outbox.socket_times(),
+            transport: outbox.transport(),
             node: holder.map(|holder| holder.name.clone()),
             groups: session.groups.len(),
             outbox_messages: outbox.message_count(),

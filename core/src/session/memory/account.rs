@@ -33,6 +33,20 @@ impl Account {
             principal: Principal::APPLICATION,
         }
     }
+
+    /// Returns the account in a form that is the same on every gateway.
+    pub fn to_bytes(self) -> [u8; 16] {
+        (u128::from(self.hub.0) << 64 | u128::from(self.principal.0)).to_be_bytes()
+    }
+
+    /// Reverses [`Account::to_bytes`].
+    pub fn from_bytes(bytes: [u8; 16]) -> Self {
+        let number = u128::from_be_bytes(bytes);
+        Self {
+            hub: HubId((number >> 64) as u64),
+            principal: Principal(number as u64),
+        }
+    }
 }
 
 /// A hash of a hub's name.

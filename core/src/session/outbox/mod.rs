@@ -93,7 +93,7 @@ pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
 pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, DeltaTask, SharedMessage};
-pub use socket::{AttachId, CloseRequest, SocketTimes};
+pub use socket::{AttachId, CloseRequest, SocketTimes, Transport};
 pub use totals::{ClientState, SessionCounters, SessionTotals};
 pub use transmit::{ReaderEvent, TransmitStatus};
 pub use values::{DeltaSizes, PacingPing};
@@ -494,7 +494,7 @@ impl Outbox {
     pub fn usage(&self) -> Usage {
         self.count_walk();
         let mut usage = Usage::exclusive(self.charge.bytes());
-        let discount_max = if self.socket.is_attached {
+        let discount_max = if self.socket.is_attached() {
             SHARED_DISCOUNT_MAX
         } else {
             1
@@ -549,7 +549,7 @@ impl Outbox {
     /// the socket is already flushing before a close. Returns the writer to wake, if any.
     pub fn end(&mut self) -> Option<Waker> {
         self.has_ended = true;
-        if self.socket.is_attached
+        if self.socket.is_attached()
             && matches!(self.socket.closing(), Some(CloseRequest::AfterFlush(_)))
         {
             // No resume check can follow now, so the messages need not wait for the session to come back.

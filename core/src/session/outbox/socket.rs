@@ -51,6 +51,17 @@ pub(super) enum Stage {
     Delivered,
 }
 
+/// The way in which a socket's bytes travel. It is only shown to operators.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// A WebSocket.
+    WebSocket,
+    /// A WebSocket's bytes in HTTP requests.
+    Http,
+    /// Server-Sent Events.
+    EventSource,
+}
+
 /// When a socket was attached, and when bytes last arrived on it. They are whole seconds, to keep an outbox small.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SocketTimes {
@@ -82,7 +93,8 @@ fn whole_seconds(time: Time) -> u32 {
 pub(super) struct Socket {
     /// The waker of a writer that waits for something to send.
     pub writer_waker: Option<Waker>,
-    pub is_attached: bool,
+    /// `None` while no socket is attached.
+    transport: Option<Transport>,
     /// True if this socket has negotiated `permessage-deflate`.
     pub has_compression: bool,
     /// True if this socket is sent `latest` messages as deltas.
@@ -136,6 +148,10 @@ impl From<RequestLimits> for PackedRequestLimits {
 }
 
 impl Socket {
+    pub fn is_attached(&self) -> bool {
+        self.transport.is_some()
+    }
+
     pub fn closing(&self) -> Option<CloseRequest> {
         self.closing.as_deref().copied()
     }
@@ -152,7 +168,7 @@ impl Socket {
     /// Returns true if the socket may still be sent `content`.
     fn accepts_reply(&self, content: &ReplyContent) -> bool {
         match self.closing() {
-            None => self.is_attached,
+            None => self.is_attached(),
             Some(CloseRequest::AfterAcks { .. }) => content.is_ack_of_stored(),
             Some(_) => false,
         }
@@ -180,7 +196,7 @@ impl Outbox {
         }
         self.drop_socket();
         self.attach_id.0 += 1;
-        self.change_state(|outbox| outbox.socket.is_attached = true);
+        self.change_state(|outbox| outbox.socket.transport = Some(Transport::WebSocket));
         self.repeat_notices();
         self.attach_id
     }
@@ -204,7 +220,7 @@ impl Outbox {
 
     /// Returns true if a socket is attached.
     pub fn is_attached(&self) -> bool {
-        self.socket.is_attached
+        self.socket.is_attached()
     }
 
     /// Returns true if a socket is attached, and its client is late with its answer to a keepalive ping.
@@ -219,9 +235,21 @@ impl Outbox {
         }
     }
 
+    /// Returns the transport of the attached socket, if any.
+    pub fn transport(&self) -> Option<Transport> {
+        self.socket.transport
+    }
+
+    /// Notes the transport, if the socket with this id is the attached one. Until then it is a WebSocket.
+    pub fn set_transport(&mut self, attach_id: AttachId, transport: Transport) {
+        if self.is_current(attach_id) {
+            self.socket.transport = Some(transport);
+        }
+    }
+
     /// Returns the times of the attached socket, if any.
     pub fn socket_times(&self) -> Option<SocketTimes> {
-        self.socket.is_attached.then_some(self.socket.times)
+        self.socket.is_attached().then_some(self.socket.times)
     }
 
     /// Notes the time of the last `attach`. The client's handshake counts as hearing from it.
@@ -242,7 +270,7 @@ impl Outbox {
 
     /// Returns the id of the attached socket, if any.
     pub fn attached_socket(&self) -> Option<AttachId> {
-        self.socket.is_attached.then_some(self.attach_id)
+        self.socket.is_attached().then_some(self.attach_id)
     }
 
     /// Returns true if no socket was attached after the one with this id.
@@ -252,13 +280,13 @@ impl Outbox {
 
     /// Returns true if the socket with this id is the attached one.
     pub fn is_current(&self, attach_id: AttachId) -> bool {
-        self.socket.is_attached && self.attach_id == attach_id
+        self.socket.is_attached() && self.attach_id == attach_id
     }
 
     /// Requests that the attached socket be closed. An earlier close request takes precedence. Returns the
     /// writer to wake, if any.
     pub fn close(&mut self, closing: CloseRequest) -> Option<Waker> {
-        if !self.socket.is_attached {
+        if !self.socket.is_attached() {
             return None;
         }
         self.socket.closing.get_or_insert_with(|| Box::new(closing));

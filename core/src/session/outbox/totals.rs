@@ -235,7 +235,7 @@ impl Outbox {
             ClientState::Ending
         } else if self.is_remote {
             ClientState::Remote
-        } else if self.socket.is_attached {
+        } else if self.socket.is_attached() {
             ClientState::Connected
         } else {
             ClientState::Detached

@@ -63,7 +63,7 @@ impl TestRequest {
         self
     }
 
-    fn validate(&self) -> Result<UpgradeRequest, UpgradeError> {
+    fn parts(&self) -> request::Parts {
         let mut request = Request::builder()
             .method(&self.method)
             .version(self.version)
@@ -71,7 +71,12 @@ impl TestRequest {
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
-        let (parts, ()) = request.body(()).unwrap().into_parts();
+        request.body(()).unwrap().into_parts().0
+    }
+
+    fn validate(&self) -> Result<UpgradeRequest, UpgradeError> {
+        let parts = self.parts();
+        websocket_key(&parts).ok_or(UpgradeError::NotAnUpgrade)?;
         let identity = AccessKeys::new(KEY, None).unwrap().into();
         validate(&parts, self.path_hub, &identity, &self.config, NOW)
             .now_or_never()
@@ -143,7 +148,7 @@ fn a_valid_token_yields_the_new_sessions_parameters() {
         (Subprotocol::JsonReliable, Some(RELIABLE.to_owned()))
     );
     assert_eq!(
-        request.validate().unwrap().websocket_key,
+        websocket_key(&request.parts()).unwrap(),
         "dGhlIHNhbXBsZSBub25jZQ=="
     );
 }

@@ -45,7 +45,11 @@ impl Router {
 
     /// Starts to receive the messages on `subject`.
     pub fn route(&self, subject: String) -> Route {
-        let (sender, messages) = mpsc::channel(ROUTE_MESSAGES_MAX);
+        self.route_with_buffer(subject, ROUTE_MESSAGES_MAX)
+    }
+
+    fn route_with_buffer(&self, subject: String, messages_max: usize) -> Route {
+        let (sender, messages) = mpsc::channel(messages_max);
         let mut senders = self.senders.lock();
         senders.entry(subject.clone()).or_default().push(sender);
         Route {
@@ -185,6 +189,17 @@ impl Requester {
         if self.client.publish(subject, Bytes::new()).await.is_ok() {
             echoes.next().await;
         }
+    }
+
+    /// Returns a subject that only this connection receives.
+    pub fn own_subject(&self) -> String {
+        format!("{}.own", self.inbox)
+    }
+
+    /// Starts to receive the messages on [`Requester::own_subject`]. The route buffers as many as the NATS client does.
+    pub fn own_messages(&self) -> Route {
+        self.responses
+            .route_with_buffer(self.own_subject(), ROUTER_MESSAGES_MAX)
     }
 
     fn new_subject(&self) -> String {
