@@ -92,7 +92,8 @@ test("no line of a code block is so long that the site cuts it off", () => {
 });
 
 test("each source file that a page names exists", () => {
-  for (const { file, prose } of pages) {
+  const internals = ["core/GLOSSARY.md", "core/README.md", "tests/README.md"];
+  for (const { file, prose } of [...pages, ...internals.map(page)]) {
     for (const named of all(
       /`((?:src|protocol|tests|web-demo|docs)\/[\w./-]+)`/g,
       prose,

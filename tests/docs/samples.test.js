@@ -20,7 +20,7 @@ import "./samples/reference.js";
 const README = page("README.md");
 const TLS = page("docs/operations/tls.md");
 
-test("every code block is tested; docs/architecture/testing.md has the rules", () => {
+test("every code block is tested; tests/README.md has the rules", () => {
   // backups.test.js, hubs.test.js, dotnet/, generated/, tests/operations/packages and tests/browser check the same for their pages.
   const elsewhere = [
     page("docs/clients/oncewire-python.md"),

@@ -67,6 +67,8 @@ export const otherPages = [
   "CONTRIBUTING.md",
   "RELEASING.md",
   "SECURITY.md",
+  "core/GLOSSARY.md",
+  "core/README.md",
   ...["clients", "examples", "packages", "tests", "web-demo"].flatMap(
     readmesOf,
   ),
