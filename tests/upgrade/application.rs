@@ -181,7 +181,8 @@ impl Application {
     }
 }
 
-fn identity(notes: &HubNotes, user: &str) -> Identity {
+/// Returns what the user's client needs to resume its session.
+pub fn identity(notes: &HubNotes, user: &str) -> Identity {
     let (connection_id, reconnection_token) = notes.sessions[user].clone();
     Identity {
         connection_id,

@@ -30,9 +30,6 @@ const ABSENT_KINDS: &[&str] = &[
     "Upgraded",
     // Only a gateway whose memory for history is full writes it.
     "HistoryCut",
-    // No release has these yet.
-    "GroupState",
-    "GroupStatesSent",
 ];
 /// The kinds that only a cluster writes or keeps. On disk, the erasure that follows `Emptied` trims it from the log.
 const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Resigned", "Emptied"];

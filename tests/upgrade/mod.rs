@@ -5,7 +5,8 @@
 //!
 //! Each store has two hubs with the same story, which `prelude.rs` and `writer.rs` tell and `reader.rs` continues. The hub
 //! `logged` has it as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
-//! A third hub has been emptied: see `emptied.rs`. `evicted.rs` and `killed.rs` have further stores, and backups.
+//! A third hub has been emptied: see `emptied.rs`. `evicted.rs`, `killed.rs` and `third_version.rs` have further stores, and
+//! backups.
 //!
 //! | User | Leaves |
 //! |---|---|
@@ -33,6 +34,7 @@ mod reader;
 mod release;
 mod second_version;
 mod storage;
+mod third_version;
 mod writer;
 
 use handler::Handler;
@@ -64,6 +66,7 @@ async fn go_on_from_each_release(backend: Backend) {
         }
         gateway.stop().await;
         evicted::read(backend, &release, &mut contents).await;
+        third_version::read(backend, &release, &mut contents).await;
     }
     contents.expect_complete(backend);
 }
@@ -96,6 +99,7 @@ async fn manual_write_the_files_of_this_format() {
     for backend in [Backend::Disk, Backend::Nats] {
         killed::write(backend, &draft).await;
         evicted::write(backend, &draft).await;
+        third_version::write(backend, &draft).await;
     }
     draft.publish();
 }

@@ -74,11 +74,12 @@ impl Release {
         let mut names = listed_releases();
         names.dedup();
         assert_eq!(
-            names[..3],
+            names[..4],
             [
                 "directory-12-layout-8",
                 "directory-13-layout-9",
-                "directory-13-layout-9-records-2"
+                "directory-13-layout-9-records-2",
+                "directory-13-layout-9-records-3"
             ]
         );
         names.iter().map(|name| Self::named(name)).collect()

@@ -68,7 +68,7 @@ if (name === "gap") {
   // The gap of a group without history waits in the store for a call of `messages()`.
   await client.join("plain");
   await step("end", client.connectionId);
-  await untilStored('{"gap":{');
+  await untilStored('{"group":"plain","reason":');
 }
 
 await client.join(`${prefix}.in`, { metadata: { name: "Ann" } });
