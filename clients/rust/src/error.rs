@@ -6,6 +6,9 @@ use std::sync::Arc;
 
 use oncewire_protocol::wire::{AckError, DecodeError, ErrorName};
 
+/// The statuses with which proxies refuse an upgrade. Others, such as 404 and 502, are more likely an outage.
+pub(crate) const BLOCKING_STATUSES: [u16; 6] = [200, 400, 403, 405, 426, 501];
+
 /// The reason why a call failed.
 ///
 /// A request that fails was not executed, except in these cases:
@@ -131,15 +134,24 @@ pub enum ConnectError {
         /// The beginning of the response's body.
         body: String,
     },
-    /// Somebody other than the gateway responded with a status from 400 to 499. For example, Traefik sends 404
-    /// while a container is replaced, and a hotel's network may send 403.
+    /// Somebody other than the gateway responded with 200, 501, or a status from 400 to 499. For example, Traefik
+    /// sends 404 while a container is replaced, and a proxy that blocks WebSockets may send 403.
     #[error(
-        "status {status}, which is not a gateway's: a proxy or the network does not pass the request on, or the endpoint URL is wrong"
+        "status {status}, which is not a gateway's: {}, or the endpoint URL is wrong",
+        likely_cause(*status)
     )]
     Foreign {
         /// The HTTP status.
         status: u16,
     },
+    /// The request has reached the gateway as plain HTTP.
+    #[error("a proxy blocks WebSockets: it removes the header Upgrade")]
+    UpgradeStripped,
+    /// The server has accepted the connection, but did not respond to the upgrade in time.
+    #[error(
+        "the upgrade got no response: a proxy may block WebSockets, or the gateway is overloaded"
+    )]
+    UpgradeTimeout,
     /// The WebSocket handshake failed for another reason.
     #[error("the WebSocket handshake failed: {0}")]
     Handshake(Box<dyn std::error::Error + Send + Sync>),
@@ -149,6 +161,15 @@ pub enum ConnectError {
     /// The gateway did not respond in time.
     #[error("the gateway did not respond")]
     Timeout,
+}
+
+/// Returns the likely cause of a status that is not a gateway's.
+fn likely_cause(status: u16) -> &'static str {
+    if BLOCKING_STATUSES.contains(&status) {
+        "a proxy may block WebSockets"
+    } else {
+        "a proxy or the network does not pass the request on"
+    }
 }
 
 impl ConnectError {
@@ -163,7 +184,16 @@ impl ConnectError {
                 ..
             } | Self::Closed(_)
                 | Self::Foreign { .. }
+                | Self::UpgradeTimeout
                 | Self::Timeout
+        )
+    }
+
+    /// Returns true if the attempt may have failed at a proxy, or at another server than the gateway.
+    pub fn may_be_blocked(&self) -> bool {
+        matches!(
+            self,
+            Self::Foreign { .. } | Self::UpgradeStripped | Self::UpgradeTimeout
         )
     }
 

@@ -113,10 +113,8 @@ impl Event {
     /// Returns true for the other events, beside gaps, that an application should not overlook.
     fn is_warning(&self) -> bool {
         match self {
-            // The URL or its token may be wrong.
-            Self::ConnectFailed(error) => {
-                matches!(**error, ConnectError::Foreign { .. }) || error.is_final()
-            }
+            // Waiting may not help.
+            Self::ConnectFailed(error) => error.may_be_blocked() || error.is_final(),
             Self::SessionLost { unknown, .. } => !unknown.is_empty(),
             Self::Failed { .. } | Self::Backlog { .. } | Self::StoreFailed(_) => true,
             _ => false,

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_tungstenite::tungstenite::handshake::client::Response;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame as Fragment;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, WebSocketConfig};
@@ -31,7 +33,7 @@ use tokio_util::either::Either;
 use url::Url;
 use uuid::Uuid;
 
-use crate::error::ConnectError;
+use crate::error::{BLOCKING_STATUSES, ConnectError};
 use crate::settings::{Protocol, Settings};
 use crate::watermark::REWIND_REFUSAL;
 
@@ -62,7 +64,8 @@ pub(crate) type UrlSource = Box<
         + Sync,
 >;
 
-type Stream = WebSocketStream<Either<WatchedTcp, TlsStream<WatchedTcp>>>;
+type Transport = Either<WatchedTcp, TlsStream<WatchedTcp>>;
+type Stream = WebSocketStream<Transport>;
 
 /// The parameters of a resume.
 pub(crate) struct Resume {
@@ -113,6 +116,8 @@ impl Dialer {
         should_keep_url: bool,
     ) -> Socket {
         let dialer = Arc::clone(self);
+        let is_upgrading = Arc::new(AtomicBool::new(false));
+        let upgrading = Arc::clone(&is_upgrading);
         let connect = async move {
             tokio::time::sleep(delay).await;
             let url = dialer.client_url(resume.is_some(), should_keep_url).await?;
@@ -123,9 +128,15 @@ impl Dialer {
             if has_rewind && resume.is_none() && dialer.uses_watermark {
                 return Err(ConnectError::Url(REWIND_REFUSAL.into()));
             }
-            dialer.handshake(dialer.with_parameters(url, resume)).await
+            let url = dialer.with_parameters(url, resume);
+            let transport = dialer.connect(&url).await?;
+            upgrading.store(true, Ordering::Relaxed);
+            dialer.upgrade(&url, transport).await
         };
-        Socket::Connecting(connect.boxed())
+        Socket::Connecting {
+            connect: connect.boxed(),
+            is_upgrading,
+        }
     }
 
     /// Ends lost sessions that still exist, and makes the gateway forget their tombstones. Tries until it succeeds.
@@ -217,8 +228,13 @@ impl Dialer {
         url
     }
 
-    /// Opens a TCP connection, starts TLS if the scheme is `wss`, and performs the WebSocket handshake.
     async fn handshake(&self, url: Url) -> Result<Stream, ConnectError> {
+        let transport = self.connect(&url).await?;
+        self.upgrade(&url, transport).await
+    }
+
+    /// Opens a TCP connection, and starts TLS if the scheme is `wss`.
+    async fn connect(&self, url: &Url) -> Result<Transport, ConnectError> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let port = url.port_or_known_default().unwrap_or_default();
         let stream = crate::tcp::connect(host, port)
@@ -231,10 +247,14 @@ impl Dialer {
             has_progress: false,
             reading_since: None,
         };
-        let transport = match url.scheme() {
+        Ok(match url.scheme() {
             "wss" => Either::Right(self.start_tls(host, tcp).await.map_err(ConnectError::Tls)?),
             _ => Either::Left(tcp),
-        };
+        })
+    }
+
+    /// Performs the WebSocket handshake.
+    async fn upgrade(&self, url: &Url, transport: Transport) -> Result<Stream, ConnectError> {
         let uri = url
             .as_str()
             .parse()
@@ -251,29 +271,7 @@ impl Dialer {
         .await
         {
             Ok((stream, _)) => Ok(stream),
-            Err(tungstenite::Error::Http(response)) => {
-                // Azure Storage sends this header too, but with codes of another form.
-                let code = response.headers().get("x-ms-error-code");
-                let is_from_gateway =
-                    code.is_some_and(|code| code.as_bytes().starts_with(b"Error."));
-                if response.status().is_client_error() && !is_from_gateway {
-                    let status = response.status().as_u16();
-                    return Err(ConnectError::Foreign { status });
-                }
-                let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
-                // The error page of a proxy may quote the URL with its tokens, which must not appear in an
-                // error.
-                let body = if quotes_token(&url, &body) {
-                    ""
-                } else {
-                    body.trim()
-                };
-                Err(ConnectError::Refused {
-                    status: response.status().as_u16(),
-                    reason: response.status().canonical_reason().unwrap_or_default(),
-                    body: body.chars().take(ERROR_BODY_CHARS_MAX).collect(),
-                })
-            }
+            Err(tungstenite::Error::Http(response)) => Err(refusal(url, &response)),
             Err(error) => Err(ConnectError::Handshake(Box::new(error))),
         }
     }
@@ -285,6 +283,33 @@ impl Dialer {
         TlsConnector::from(Arc::clone(config))
             .connect(name, tcp)
             .await
+    }
+}
+
+/// Returns the error for a `response` to a request for `url` that is no upgrade.
+fn refusal(url: &Url, response: &Response) -> ConnectError {
+    let status = response.status().as_u16();
+    // Azure Storage sends this header too, but with codes of another form.
+    let code = response.headers().get("x-ms-error-code");
+    let is_from_gateway = code.is_some_and(|code| code.as_bytes().starts_with(b"Error."));
+    let is_refusal = response.status().is_client_error() || BLOCKING_STATUSES.contains(&status);
+    if is_refusal && !is_from_gateway {
+        return ConnectError::Foreign { status };
+    }
+    if status == 400 && response.headers().contains_key("sec-websocket-version") {
+        return ConnectError::UpgradeStripped;
+    }
+    let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
+    // The error page of a proxy may quote the URL with its tokens, which must not appear in an error.
+    let body = if quotes_token(url, &body) {
+        ""
+    } else {
+        body.trim()
+    };
+    ConnectError::Refused {
+        status,
+        reason: response.status().canonical_reason().unwrap_or_default(),
+        body: body.chars().take(ERROR_BODY_CHARS_MAX).collect(),
     }
 }
 
@@ -325,7 +350,11 @@ pub(crate) enum SocketEvent {
 
 /// A socket, or an attempt to open one. Dropping it sends no close frame, so the gateway keeps the session.
 pub(crate) enum Socket {
-    Connecting(BoxFuture<'static, Result<Stream, ConnectError>>),
+    Connecting {
+        connect: BoxFuture<'static, Result<Stream, ConnectError>>,
+        /// True once `connect` waits only for the response to the upgrade.
+        is_upgrading: Arc<AtomicBool>,
+    },
     Open {
         stream: Box<Stream>,
         send_queue: SendQueue,
@@ -333,6 +362,11 @@ pub(crate) enum Socket {
 }
 
 impl Socket {
+    /// Returns true if the server has accepted the connection, but has not responded to the upgrade.
+    pub fn is_upgrading(&self) -> bool {
+        matches!(self, Self::Connecting { is_upgrading, .. } if is_upgrading.load(Ordering::Relaxed))
+    }
+
     /// Queues a frame, which [`Socket::poll`] writes. Does nothing while connecting.
     pub fn send(&mut self, frame: Frame) {
         if let Self::Open { send_queue, .. } = self {
@@ -344,16 +378,18 @@ impl Socket {
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<SocketEvent> {
         let frame = |kind, data: Bytes| Poll::Ready(SocketEvent::Frame(Frame { kind, data }));
         match self {
-            Self::Connecting(connect) => Poll::Ready(match ready!(connect.poll_unpin(context)) {
-                Ok(stream) => {
-                    *self = Self::Open {
-                        stream: Box::new(stream),
-                        send_queue: SendQueue::default(),
-                    };
-                    SocketEvent::Opened
-                }
-                Err(error) => SocketEvent::Failed(error),
-            }),
+            Self::Connecting { connect, .. } => {
+                Poll::Ready(match ready!(connect.poll_unpin(context)) {
+                    Ok(stream) => {
+                        *self = Self::Open {
+                            stream: Box::new(stream),
+                            send_queue: SendQueue::default(),
+                        };
+                        SocketEvent::Opened
+                    }
+                    Err(error) => SocketEvent::Failed(error),
+                })
+            }
             Self::Open { stream, send_queue } => loop {
                 // Ignore write errors. Reading will fail too, but may first return the gateway's close frame
                 // with its reason.

@@ -77,6 +77,11 @@ impl Connection {
         self.is_established
     }
 
+    /// See [`Socket::is_upgrading`].
+    pub fn is_upgrading(&self) -> bool {
+        self.socket.as_ref().is_some_and(Socket::is_upgrading)
+    }
+
     /// Starts to open the socket `id`. The first attempt, and the first after an established socket, start at
     /// once. Each further attempt starts after a random pause, so that the clients of a failed gateway do not
     /// return all at once.

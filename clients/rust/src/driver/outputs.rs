@@ -185,6 +185,9 @@ impl Driver {
                         connection.drop_socket(&ConnectError::Timeout.to_string())
                     });
                 }
+                Output::CloseSocket { .. } if self.connection.is_upgrading() => {
+                    self.on_connect_failed(ConnectError::UpgradeTimeout)
+                }
                 Output::CloseSocket { .. } => self.on_connect_failed(ConnectError::Timeout),
                 Output::Connected {
                     connection_id,
