@@ -141,6 +141,8 @@ export class Lifecycle implements PartsOwner, RestoreOwner {
       this.parts.reporter.setStatus("connecting");
       this.parts.renewal.start();
       if (isPage()) this.parts.allowUnread();
+      // When a tab closes, Firefox does not run the first listener to its end.
+      globalThis.addEventListener?.("pagehide", ignore, true);
       globalThis.addEventListener?.("pagehide", this.#onPageHide, true);
       const { state, pending, streams } = await restoring;
       if (!this.#isToldToStop) this.parts.connection.start();

@@ -129,6 +129,7 @@ export interface ClientOptions {
    *   gateway's own host, in `public_urls` or in `allowed_origins`.
    * - A tab that the browser has frozen can't answer the gateway's pings. So its
    *   connection drops, and its session may expire.
+   * - When the user leaves the page, a publish in `pagehide` may not be sent.
    * - In a browser, three clients of an origin can wait for a gateway's messages.
    *   Further clients ask twice a second, as do all on a page without https.
    */

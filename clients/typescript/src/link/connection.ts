@@ -20,6 +20,7 @@ import {
   CLOSE_SESSION_ENDED,
   CLOSE_TO_RESUME,
   CLOSE_TOKEN_REFUSED,
+  type Socket,
 } from "../wire/socket.js";
 import { Fallback } from "./fallback.js";
 import { LongUrls } from "./long_urls.js";
@@ -128,6 +129,11 @@ export class Connection {
    * session is on another socket.
    */
   #abandoned: Race | undefined;
+  /**
+   * The latest socket that has delivered a frame, even if it has ended. A page
+   * that is left cancels its poll before `hangUp`, and can still send a close frame.
+   */
+  #latest: Socket | undefined;
   /** True while a swap waits for a pong. */
   #isSwapDue = false;
   readonly #patience: Patience = { ticks: 0 };
@@ -205,7 +211,7 @@ export class Connection {
 
   /** Lets the frames from now on travel with those of `hangUp`. */
   cork(): void {
-    this.#attempt?.socket?.winner?.cork?.();
+    this.#latest?.cork?.();
   }
 
   /**
@@ -213,6 +219,7 @@ export class Connection {
    * the session lost, and opens another.
    */
   hangUp(): void {
+    this.#latest?.close(CLOSE_NORMAL);
     this.#attempt?.socket?.close(CLOSE_NORMAL);
     this.#successor?.socket?.close(CLOSE_NORMAL);
   }
@@ -341,8 +348,11 @@ export class Connection {
             attempt.socket?.close(CLOSE_NORMAL);
           }
         },
-        onWon: (transport) =>
-          isCurrent() && this.#fallback.onWorked(address, transport),
+        onWon: (transport) => {
+          if (!isCurrent()) return;
+          this.#latest = socket.winner;
+          this.#fallback.onWorked(address, transport);
+        },
         onMessage: (encoded) =>
           isCurrent() && this.#onMessage(attempt, encoded),
         onClose: (code, reason, status) => {

@@ -20,7 +20,7 @@ const PAUSE_TICKS_MAX = 4 * TICKS_PER_TIMEOUT;
 const RETURN_TICKS_MIN = 2 * TICKS_PER_TIMEOUT;
 const RETURN_TICKS_MAX = 60 * TICKS_PER_TIMEOUT;
 
-const NO_WEBSOCKET = "a proxy or allowed_origins blocks WebSockets";
+const NO_WEBSOCKET = "a proxy blocks WebSockets";
 const NO_HTTP =
   "long polling fails because of a proxy, allowed_origins or an older gateway";
 const CAUSES = {

@@ -28,7 +28,7 @@ const VIOLATION = "securitypolicyviolation";
 
 export class Probe {
   readonly #timeoutMs: number;
-  readonly #stopped = deferred<undefined>();
+  readonly #stopped = deferred();
   /** False without `fetch`, and once the page's policy has blocked a probe. */
   #isPossible = typeof fetch === "function";
   /** The URL of the latest probe. */
@@ -52,7 +52,7 @@ export class Probe {
   }
 
   stop(): void {
-    this.#stopped.resolve(undefined);
+    this.#stopped.resolve();
     globalThis.removeEventListener?.(VIOLATION, this.#onViolation);
   }
 
@@ -96,8 +96,9 @@ export class Probe {
     const asked = fetch(this.#url, { method: "HEAD", mode, signal });
     const ended = Promise.race([asked, this.#stopped.promise]);
     const response = await within(this.#timeoutMs, ended).catch(ignore);
-    if (!response) abort.abort();
-    return response?.status ?? NaN;
+    if (response) return response.status;
+    abort.abort();
+    return NaN;
   }
 
   onSocketOpened(): void {

@@ -2,13 +2,7 @@
  * Sockets that carry the frames of RFC 6455 in HTTP requests. The format is in
  * docs/reference/http-transport.md.
  */
-import {
-  type Deferred,
-  deferred,
-  ignore,
-  sleep,
-  within,
-} from "../base/async.js";
+import { deferred, ignore, sleep, within } from "../base/async.js";
 import { fromUtf8, isBrowser, toUtf8 } from "../base/host.js";
 import { httpUrlOf, withParameters } from "../base/query.js";
 import { ByteQueue } from "./byte_queue.js";
@@ -54,7 +48,7 @@ export class HttpSocket implements Socket {
   #sentBytes = 0;
   /** Resolves when the next send may begin. */
   #turn: Promise<unknown> = Promise.resolve();
-  #cork: Deferred<void> | undefined;
+  #isCorked = false;
   #isClosing = false;
   #mayWait = !isBrowser();
 
@@ -80,14 +74,14 @@ export class HttpSocket implements Socket {
   }
 
   cork(): void {
-    this.#cork = deferred();
-    this.#turn = this.#cork.promise;
+    this.#isCorked = true;
   }
 
   close(code: number): void {
     if (!this.#key) this.terminate();
     this.#write(CLOSE, Uint8Array.of(code >> 8, code));
-    this.#cork?.resolve();
+    // A page that ends can't wait for the send that is under way.
+    if (this.#isCorked) this.#sendAll().catch(this.#fail);
   }
 
   terminate(): boolean {
@@ -96,8 +90,11 @@ export class HttpSocket implements Socket {
   }
 
   readonly #fail = (error: Error): void => {
-    const { message } = (error.cause as Error | undefined) ?? error;
-    const reason = withDetail("a request has failed", `${message}`);
+    // Node.js has the network's error in `cause`.
+    const reason = withDetail(
+      "a request has failed",
+      `${error.cause ?? error}`,
+    );
     this.#ended.resolve([CLOSE_ABNORMAL, reason]);
   };
 
@@ -110,7 +107,7 @@ export class HttpSocket implements Socket {
       return this.#ended.promise;
     };
     for (const number of LONG_POLLS) {
-      const name = `oncewire-poll:${host}:${number}`;
+      const name = `oncewire:${host}:${number}`;
       navigator.locks?.request(name, { signal }, hold).catch(ignore);
     }
   }
@@ -183,6 +180,7 @@ export class HttpSocket implements Socket {
     this.#isClosing = opcode === CLOSE;
     this.#outgoing.push(headerOf(opcode, payload.length));
     this.#outgoing.push(payload);
+    if (this.#isCorked) return;
     this.#turn = this.#turn.then(() => this.#sendAll()).catch(this.#fail);
   }
 
