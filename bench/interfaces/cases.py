@@ -34,6 +34,8 @@ class Case:
     disk: bool = False
     # docs/benchmarks.md shows the main cases. No two of them have the same name.
     main: bool = False
+    # With "http", both clients do without WebSockets, and report latency and requests.
+    transport: Literal["websocket", "http"] = "websocket"
 
 
 HISTORY_LENGTH = 50
@@ -81,6 +83,15 @@ CASES = [
     Case("Chromium client: publish bytes, protobuf", "publish", *centrifuge("chromium", "publishBytes"), 1000, main=True),
     Case("Chromium client: receive JSON", "receive", *centrifuge("chromium", "receiveJson"), 1000, main=True),
     Case("Chromium client: receive bytes, protobuf", "receive", *centrifuge("chromium", "receiveBytes"), 1000),
+
+    Case("Node over HTTP: publish", "publish", *centrifuge("node", "publishJson"), 200, transport="http"),
+    Case("Node over HTTP: publish", "publish", *centrifuge("node", "publishJson"), 500, 50, transport="http"),
+    Case("Node over HTTP: receive", "receive", *centrifuge("node", "receiveJson"), 40, transport="http"),
+    Case("Node over HTTP: receive", "receive", *centrifuge("node", "receiveJson"), 1000, 50, transport="http"),
+    Case("Chromium over HTTP: publish", "publish", *centrifuge("chromium", "publishJson"), 100, transport="http"),
+    Case("Chromium over HTTP: publish", "publish", *centrifuge("chromium", "publishJson"), 200, 50, transport="http"),
+    Case("Chromium over HTTP: receive", "receive", *centrifuge("chromium", "receiveJson"), 40, transport="http"),
+    Case("Chromium over HTTP: receive", "receive", *centrifuge("chromium", "receiveJson"), 1000, 50, transport="http"),
 
     Case("Python Client: publish", "publish", Side("python", "publish"), PYTHON_PUBLISH, 1000, main=True),
     Case("Python Client: receive", "receive", Side("python", "receive"), PYTHON_RECEIVE, 10_000, 100, main=True),

@@ -2,10 +2,46 @@
 // programs.py gives them their orders.
 
 /**
- * @typedef {{ data: object, atOnce: number } & Record<Setting, string>} Task
+ * @typedef {{ data: object, atOnce: number, transport: Transport } & Record<Setting, string>} Task
+ * @typedef {"websocket" | "http"} Transport
  * @typedef {"operation" | "group" | "url" | "connectionString" | "token" | "api" | "key"} Setting
  * @typedef {(count: number) => Promise<number>} Round Returns how many operations failed.
  */
+
+/**
+ * What a round over HTTP records. Other rounds save that CPU time.
+ * @typedef {object} Trace
+ * @property {number} requests The client's HTTP requests.
+ * @property {number[]} durations The seconds that each call took.
+ * @property {number[]} arrivals The time of each received message, in seconds since 1970.
+ */
+
+/** @returns {Trace} */
+function emptyTrace() {
+  return { requests: 0, durations: [], arrivals: [] };
+}
+
+let trace = emptyTrace();
+
+function nowSeconds() {
+  return (performance.timeOrigin + performance.now()) / 1000;
+}
+
+const uncountedFetch = fetch;
+globalThis.fetch = (input, options) => {
+  trace.requests += 1;
+  return uncountedFetch(input, options);
+};
+
+/** @param {() => Promise<unknown>} call */
+async function timed(call) {
+  const started = nowSeconds();
+  try {
+    await call();
+  } finally {
+    trace.durations.push(nowSeconds() - started);
+  }
+}
 
 /** @param {Task} task */
 export function bytesOf(task) {
@@ -23,7 +59,7 @@ export function inLanes(task, call) {
     async function lane() {
       while (count-- > 0) {
         try {
-          await call();
+          await (task.transport === "http" ? timed(call) : call());
         } catch {
           failures += 1;
         }
@@ -48,6 +84,7 @@ export function createInbox(task) {
   let wake = () => {};
   return {
     add(data) {
+      if (task.transport === "http") trace.arrivals.push(nowSeconds());
       last = data;
       missing -= 1;
       if (missing === 0) wake();
@@ -75,8 +112,9 @@ export function createInbox(task) {
 export async function drive(url, operations) {
   /** @param {object} result */
   async function post(result) {
-    const body = JSON.stringify(result);
-    const response = await fetch(url, { method: "POST", body });
+    const body = JSON.stringify({ ...result, trace });
+    trace = emptyTrace();
+    const response = await uncountedFetch(url, { method: "POST", body });
     return response.json();
   }
 

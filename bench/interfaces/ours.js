@@ -10,7 +10,11 @@ import { bytesOf, createInbox, inLanes } from "./driver.js";
  * @param {"json" | "protobuf"} protocol
  */
 async function connect(task, protocol) {
-  const client = new OncewireClient({ getUrl: () => task.url, protocol });
+  const client = new OncewireClient({
+    getUrl: () => task.url,
+    protocol,
+    transport: task.transport,
+  });
   await client.start();
   return client;
 }

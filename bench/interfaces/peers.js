@@ -4,6 +4,7 @@ import { Centrifuge } from "centrifuge";
 import { Centrifuge as ProtobufCentrifuge } from "centrifuge/build/protobuf";
 import { bytesOf, createInbox, inLanes } from "./driver.js";
 
+/** @import { TransportEndpoint } from "centrifuge" */
 /** @import { Task } from "./driver.js" */
 
 /**
@@ -11,7 +12,12 @@ import { bytesOf, createInbox, inLanes } from "./driver.js";
  * @param {typeof Centrifuge | typeof ProtobufCentrifuge} Client
  */
 async function connect(task, Client) {
-  const client = new Client(task.url, { token: task.token });
+  /** @type {TransportEndpoint[]} */
+  const streaming = [{ transport: "http_stream", endpoint: task.url }];
+  const client = new Client(task.transport === "http" ? streaming : task.url, {
+    token: task.token,
+    emulationEndpoint: new URL("/emulation", task.api).href,
+  });
   client.connect();
   await client.ready();
   return client;

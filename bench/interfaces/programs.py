@@ -31,6 +31,8 @@ class Program:
         self.scene = server.scene
         self.pid = server.process.pid
         self.count = 0
+        # What a driver has recorded in its last round: `Trace` in driver.js.
+        self.trace: dict[str, Any] = {}
 
     def start(self, count: int) -> None:
         self.count = count
@@ -136,8 +138,11 @@ class Driver(Program):
         self._child = self.scene.stack.enter_context(started)
         self.pid = self._child.pid
         self.finish()
+        case = self.scene.case
+        task: dict[str, Any]
         task = {"operation": side.operation, "group": GROUP, "data": self.scene.data}
-        self._orders.put(task | server.access() | {"atOnce": self.scene.case.at_once})
+        task |= {"atOnce": case.at_once, "transport": case.transport}
+        self._orders.put(task | server.access())
         self.finish()
 
     def _serve(self) -> str:
@@ -202,6 +207,7 @@ class Driver(Program):
         result = self._results.get()
         if "error" in result:
             raise Failed(result["error"])
+        self.trace = result.get("trace", {})
         return int(result["failures"])
 
     def _has_answered(self) -> bool:

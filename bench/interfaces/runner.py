@@ -35,6 +35,10 @@ from system import (
 # Large messages get shorter rounds. A row is left out if it would hold too much at once.
 ROUND_BYTES = 20_000_000
 AT_ONCE_BYTES_MAX = 100_000_000
+# Rounds over HTTP are slower, and so they are shorter still.
+HTTP_ROUND_BYTES = 5_000_000
+# Over HTTP, this pause after each burst keeps the next from sharing its poll or its ack.
+HTTP_PAUSE_SECONDS = 0.035
 
 # Each makes a message whose JSON has about this many bytes.
 SHAPES: dict[str, Callable[[int], dict[str, Any]]] = {
@@ -46,6 +50,7 @@ SHAPES: dict[str, Callable[[int], dict[str, Any]]] = {
 }
 COLUMNS = ["Case", "At once", "Message", "Peer", "CPU, µs", "Ratio"]
 COLUMNS += ["Server's CPU, µs", "Elapsed, µs", "Connections", "Failures", "Syncs"]
+COLUMNS += ["Latency, µs", "Requests"]
 
 
 class Trial:
@@ -58,6 +63,9 @@ class Trial:
         self.cpu: list[float] = []
         self.server_cpu: list[float] = []
         self.elapsed: list[float] = []
+        self.latency: list[float] = []
+        self.requests: list[float] = []
+        self._published_at: list[float] = []
         self.total = self.failures = self.connections = 0
 
         readers = case.readers if case.kind in ("publish", "presence") else 0
@@ -98,10 +106,25 @@ class Trial:
         self.cpu.append((program.cpu_seconds() - cpu) / operations)
         self.server_cpu.append((cpu_seconds(pid) - server_cpu) / operations)
         self.elapsed.append(elapsed / operations)
+        if case.transport == "http":
+            self.latency.append(statistics.median(self._latencies()))
+            self.requests.append(program.trace["requests"] / operations)
 
     def _publish(self, burst: int) -> None:
+        self._published_at = []
         for length in self.scene.bursts(self.case.count, burst):
+            self._published_at += [time.time()] * length
             self.server.publish(length)
+            if self.case.transport == "http":
+                time.sleep(HTTP_PAUSE_SECONDS)
+
+    def _latencies(self) -> list[float]:
+        """The seconds from each publish to its ack, or to its arrival at a receiver."""
+        trace = self.program.trace
+        if self.case.kind == "publish":
+            return list(trace["durations"])
+        times = zip(self._published_at, trace["arrivals"], strict=True)
+        return [arrived - published for published, arrived in times]
 
     def _pause_and_fill_queue(self) -> None:
         if isinstance(self.server, Gateway):
@@ -168,7 +191,7 @@ def cells(trials: list[Trial]) -> list[str]:
         return figure(statistics.median(seconds[1:]) * 1e6)
 
     ours = trials[0]
-    ratio = syncs = ""
+    ratio = syncs = latency = requests = ""
     if len(trials) == 2:
         ratios = [a / b for a, b in zip(ours.cpu[1:], trials[1].cpu[1:], strict=True)]
         spread = f"{figure(min(ratios))} to {figure(max(ratios))}"
@@ -176,6 +199,9 @@ def cells(trials: list[Trial]) -> list[str]:
     if ours.case.disk:
         assert isinstance(ours.server, Gateway)
         syncs = figure(ours.server.syncs() / ours.total)
+    if ours.case.transport == "http":
+        latency = both(lambda trial: micros(trial.latency))
+        requests = both(lambda trial: figure(statistics.median(trial.requests[1:])))
     return [
         both(lambda trial: micros(trial.cpu)),
         ratio,
@@ -184,6 +210,8 @@ def cells(trials: list[Trial]) -> list[str]:
         both(lambda trial: f"{trial.connections:,}"),
         both(lambda trial: f"{trial.failures:,}"),
         syncs,
+        latency,
+        requests,
     ]
 
 
@@ -193,6 +221,8 @@ def raw_results(trial: Trial) -> dict[str, Any]:
         "cpu_us": [seconds * 1e6 for seconds in trial.cpu[1:]],
         "server_cpu_us": [seconds * 1e6 for seconds in trial.server_cpu[1:]],
         "elapsed_us": [seconds * 1e6 for seconds in trial.elapsed[1:]],
+        "latency_us": [seconds * 1e6 for seconds in trial.latency[1:]],
+        "requests": trial.requests[1:],
         "connections": trial.connections,
         "failures": trial.failures,
     }
@@ -218,7 +248,8 @@ def fitted(case: Case, size: int, scale: float) -> Case | None:
     copies = HISTORY_LENGTH if case.kind == "history" else case.readers
     if case.at_once * copies * size > AT_ONCE_BYTES_MAX:
         return None
-    count = min(case.count, ROUND_BYTES // (copies * size))
+    round_bytes = HTTP_ROUND_BYTES if case.transport == "http" else ROUND_BYTES
+    count = min(case.count, round_bytes // (copies * size))
     count = math.ceil(max(count, case.at_once) * scale)
     return dataclasses.replace(case, count=count, at_once=min(case.at_once, count))
 

@@ -218,6 +218,8 @@ class Centrifugo(Server):
             "usage_stats": {"disabled": True},
             "http_api": {"key": KEY},
             "uni_sse": {"enabled": True},
+            "http_stream": {"enabled": True},
+            "emulation": {"max_request_body_size": self.scene.message_bytes_max},
             "websocket": {"message_size_limit": self.scene.message_bytes_max},
             "client": {
                 "token": {"hmac_secret_key": KEY},
@@ -250,6 +252,8 @@ class Centrifugo(Server):
 
     def access(self) -> dict[str, str]:
         url = f"ws://{self.address}/connection/websocket"
+        if self.scene.case.transport == "http":
+            url = f"http://{self.address}/connection/http_stream"
         api = f"http://{self.address}/api"
         return {"url": url, "token": self._token(), "api": api, "key": KEY}
 

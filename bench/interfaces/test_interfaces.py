@@ -41,6 +41,16 @@ def test_json_has_each_measured_round():
     assert [len(side["cpu_us"]) for side in row["sides"]] == [1]
 
 
+def test_a_case_over_http_has_latency_and_requests():
+    command = [HERE / "run", *TINY, "--size=100", "--only=Node over HTTP", "--json"]
+    rows = json.loads(subprocess.check_output([*command, "--scale=0.05"]))["values"]
+    assert len(rows) == 4
+    for row in rows:
+        (side,) = row["sides"]
+        assert len(side["latency_us"]) == 1
+        assert side["requests"][0] > 0
+
+
 def test_the_page_can_tell_the_main_cases_apart_by_name():
     names = [case.name for case in CASES if case.main]
     assert len(names) == len(set(names))
