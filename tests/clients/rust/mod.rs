@@ -30,6 +30,7 @@ macro_rules! scenarios {
     )+};
 }
 
+mod blocked;
 mod crashes;
 mod features;
 mod gaps;

@@ -131,8 +131,8 @@ struct Notices {
     /// True if the user has been told that the client is trying to connect or resume, and it has not
     /// succeeded yet. Further failed attempts get no notice.
     is_connecting: bool,
-    /// True if the user has been told of somebody else's refusal since the last disconnect.
-    has_foreign_refusal: bool,
+    /// True if the user has been told that a proxy may be in the way, since the last disconnect.
+    has_told_of_block: bool,
     /// The gateway's error message for the last request that the client retried. A retry gets a notice only
     /// if its error message differs from this one.
     last_refusal: String,
@@ -143,18 +143,16 @@ impl Notices {
     fn describe(&mut self, event: &Event) -> Option<String> {
         match event {
             Event::Disconnected { reason } => {
-                self.has_foreign_refusal = false;
+                self.has_told_of_block = false;
                 self.is_connecting = true;
                 Some(format!(
                     "{}; trying to resume",
                     reason.trim_end_matches('.')
                 ))
             }
-            Event::ConnectFailed(error)
-                if matches!(**error, ConnectError::Foreign { .. }) && !self.has_foreign_refusal =>
-            {
+            Event::ConnectFailed(error) if error.may_be_blocked() && !self.has_told_of_block => {
                 self.is_connecting = true;
-                self.has_foreign_refusal = true;
+                self.has_told_of_block = true;
                 Some(format!("{error}; trying again"))
             }
             Event::ConnectFailed(error) if !self.is_connecting => {
