@@ -19,7 +19,7 @@ use url::{Host, Url};
 
 use super::proxy;
 use crate::auth;
-use crate::config::{Config, is_loopback};
+use crate::config::{AllowedOrigin, Config, is_loopback};
 
 /// Returns true if the request's origin is allowed to upgrade. A request without `Origin` is always allowed.
 ///
@@ -42,12 +42,18 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
     has_token || is_own_origin(origin, headers, &config.public_urls)
 }
 
-/// Returns true if the request's page is trusted with its visitor's cookies: it may connect without a token, or has the
-/// requested host. DNS rebinding gains nothing here, because a cookie belongs to a host name.
+/// Returns true if the request's page is trusted with its visitor's cookies: it has the requested host, or the configuration
+/// names its origin. DNS rebinding gains nothing here, because a cookie belongs to a host name.
 pub(super) fn may_use_cookies(headers: &HeaderMap, config: &Config) -> bool {
-    let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
-    let origin = origin.and_then(|origin| Url::parse(origin).ok());
-    may_upgrade(headers, config, false) || origin.is_some_and(|url| is_requested(&url, headers))
+    let Some(origin) = headers.get(ORIGIN) else {
+        return true;
+    };
+    let origin = origin.to_str().unwrap_or_default();
+    let is_named =
+        |allowed: &AllowedOrigin| *allowed != AllowedOrigin::Any && allowed.matches(origin);
+    config.allowed_origins.iter().any(is_named)
+        || is_own_origin(origin, headers, &config.public_urls)
+        || Url::parse(origin).is_ok_and(|url| is_requested(&url, headers))
 }
 
 /// Returns true if a plain GET may come from a page that has rebound its host name to this gateway.

@@ -86,10 +86,17 @@ impl Shared {
             .limit_connections(Box::new(spare));
         let shutdown_token = CancellationToken::new();
         let signer = Arc::clone(&edge.reconnection_tokens);
+        let registry = Arc::clone(&sockets);
+        let http_sockets = HttpSockets::new(
+            edge.engine.clone(),
+            signer,
+            registry,
+            shutdown_token.clone(),
+        );
         Arc::new(Self {
             admission,
             sockets,
-            http_sockets: HttpSockets::new(edge.engine.clone(), signer, shutdown_token.clone()),
+            http_sockets,
             inflaters: Inflaters::new(),
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
             disconnect_events: Pool::new(DISCONNECT_EVENTS_MAX),

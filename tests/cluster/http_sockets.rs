@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use oncewire_proxy::Action;
+
 use super::nodes::*;
 use crate::support::*;
 
@@ -51,10 +53,30 @@ async fn a_forwarded_poll_fails_when_the_sockets_gateway_dies() {
         .await;
     a.kill().await;
     assert_eq!(poll.await.unwrap().status, 410);
+    // The key causes no more traffic on NATS.
     assert_eq!(ada.send_request(b"").send().await.status, 410);
+    b.wait_for_line("/metrics", "oncewire_http_socket_forwards_total 1")
+        .await;
 
     let mut ada = HttpSocket::resume(b.address, &identity).await;
     let mut bob = b.reliable("bob").await;
     publish_until_stored(&mut bob, 1, "after").await;
     assert_eq!(ada.read().await["data"], "after");
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_forwarded_poll_fails_when_its_answer_may_have_been_lost() {
+    let cluster = Cluster::start();
+    let a = cluster.node("a").await;
+    let (b, link) = cluster.node_behind_proxy("b").await;
+    let (mut ada, _) = HttpSocket::session(a.address, "ada").await;
+    ada.address = b.address;
+    let request = ada.poll_request(25);
+    let poll = tokio::spawn(async move { request.send().await });
+    b.wait_for_line("/metrics", "oncewire_http_socket_forwards_total 1")
+        .await;
+    wait_quiet_period().await;
+    link.inject_all(Action::CutRst);
+    assert_eq!(poll.await.unwrap().status, 410);
 }

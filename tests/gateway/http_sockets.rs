@@ -159,6 +159,12 @@ async fn bad_requests_are_refused_and_leave_the_socket_alone() {
         assert_eq!(response.status, status, "{body}");
         assert!(!String::from_utf8(response.body).unwrap().contains(key));
     }
+    let query = HttpSocket::token_query(gateway.address(), &Token::user("bob"));
+    for names in ["other", &format!("{JSON},{RELIABLE}")] {
+        let query = format!("{query}&oncewire_subprotocol={names}");
+        let open = HttpSocket::open_request(gateway.address(), &query);
+        assert_eq!(open.send().await.status, 400);
+    }
     // The gateway closes without reading the rest, which could reset the connection before its answer is read.
     let request = ada.send_request(too_much.as_bytes());
     let mut partial = request.send_partial(key.len() + 3).await;
@@ -219,6 +225,9 @@ async fn the_connect_handler_gets_no_cookies_from_a_foreign_page() {
     );
     tokio::spawn(axum::serve(listener, handler).into_future());
     let gateway = start(|config| {
+        config.allowed_origins = ["*", "https://app.example"]
+            .map(|text| text.parse().unwrap())
+            .into();
         config.hubs = toml::from_str::<Config>(&settings).unwrap().hubs;
     })
     .await;
@@ -226,6 +235,7 @@ async fn the_connect_handler_gets_no_cookies_from_a_foreign_page() {
     let query = format!("access_token={token}");
     for (origin, has_cookie) in [
         ("https://gateway.example", true),
+        ("https://app.example", true),
         (FOREIGN, false),
         ("null", false),
     ] {
@@ -268,21 +278,39 @@ async fn polls_and_their_idle_connections_leave_the_http_connections_to_rest_cal
 }
 
 #[tokio::test]
-async fn a_users_connections_count_as_sockets_and_cannot_keep_others_out() {
-    let gateway = start(|config| limit_sockets(config, 4)).await;
-    let mut bob = gateway.reliable("bob").await;
-    let (ada, _) = HttpSocket::session(gateway.address(), "ada").await;
-    let mut connections = Vec::new();
-    for _ in 0..2 {
-        connections.push(poll_and_keep_alive(&ada).await);
+async fn a_full_gateway_refuses_newcomers_and_keeps_the_clients_that_poll() {
+    let gateway = start(|config| limit_sockets(config, 6)).await;
+    let mut held = Vec::new();
+    for user in ["ada", "bob", "cyd"] {
+        let (socket, _) = HttpSocket::session(gateway.address(), user).await;
+        let sends = poll_and_keep_alive(&socket).await;
+        let poll = hold_poll(&gateway, &socket).await;
+        held.push((socket, sends, poll));
     }
-    let query = HttpSocket::token_query(gateway.address(), &Token::user("ada"));
+    let token = Token::user("dee");
+    let query = HttpSocket::token_query(gateway.address(), &token);
     let another = HttpSocket::open_request(gateway.address(), &query);
     assert_eq!(another.send().await.status, 503);
-    let mut cyd = gateway.reliable("cyd").await;
-    wait_for_sockets(&gateway, 0).await;
+    assert_eq!(gateway.connector().token(&token).status().await, 503);
+    for (mut socket, _sends, poll) in held {
+        socket.send(join("other", 1)).await;
+        socket.receive(poll.await.unwrap());
+        assert_eq!(socket.read().await, success(1));
+    }
+}
+
+#[tokio::test]
+async fn one_users_sockets_make_room_for_others() {
+    let gateway = start(|config| limit_sockets(config, 6)).await;
+    let (oldest, _) = HttpSocket::session(gateway.address(), "ada").await;
+    let poll = hold_poll(&gateway, &oldest).await;
+    for _ in 0..2 {
+        HttpSocket::session(gateway.address(), "ada").await;
+    }
+    let mut bob = gateway.reliable("bob").await;
     bob.request_ok(join("room", 1)).await;
-    cyd.request_ok(join("room", 1)).await;
+    wait_for_sockets(&gateway, 2).await;
+    assert!(poll.await.unwrap().status == 410 || oldest.poll_request(0).send().await.status == 410);
 }
 
 #[tokio::test]

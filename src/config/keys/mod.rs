@@ -339,8 +339,8 @@ config_tables! {
         /// Maximum number of sockets in the gateway: WebSockets, Server-Sent Events, HTTP connections,
         /// unfinished handshakes and connections to event handlers together. On Linux, the default is one socket
         /// for each 32 KiB of the container's or machine's memory, which makes 32,768 for 1 GiB. With that
-        /// default, a reader of Server-Sent Events takes the place of three sockets (96 KiB), and a client that
-        /// polls over HTTP that of seven. On other systems, there is no default.
+        /// default, a reader of Server-Sent Events takes the place of three sockets (96 KiB). On other systems,
+        /// there is no default. A client that polls over HTTP counts as two sockets, or as six with the default.
         ///
         /// The gateway's open files count towards `sockets_max` too. If the operating system's limit on open
         /// files is lower, that limit applies instead. Whichever limit applies, the gateway reserves 5 % of

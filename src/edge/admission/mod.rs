@@ -31,6 +31,7 @@ mod rejections;
 mod shares;
 mod slots;
 mod table;
+mod weights;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -50,6 +51,7 @@ pub(super) use crate::telemetry::Rejection;
 pub(super) use registry::{SocketRegistry, SocketSlot};
 use rejections::RejectionReporter;
 pub(super) use table::{ConnectionTable, Stage, StageHandle, StageVisitId, UpgradingGuard};
+pub(super) use weights::SlotKind;
 
 /// The number of descriptors set aside for the process itself: the standard streams (3), the runtime and its
 /// signals (6), the listeners with a spare descriptor (4), and the store's lock, journal and control socket (4).

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::shares::{Shares, Victim};
+use super::weights::{SlotKind, Weights};
 use super::{Permit, SocketBudget};
 use crate::telemetry::{Counters, Eviction, LogThrottle};
 
@@ -24,9 +25,6 @@ use crate::telemetry::{Counters, Eviction, LogThrottle};
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which a drain checks for sockets to close.
 const DRAIN_TICK: Duration = Duration::from_millis(10);
-/// The buffers of an HTTP connection take the memory of this many further sockets. A reader of Server-Sent Events has such a
-/// connection, and a socket over HTTP has up to two.
-const READER_EXTRA_SLOTS: usize = 2;
 
 /// The sockets that are open or about to be.
 pub struct SocketRegistry {
@@ -45,10 +43,7 @@ struct State {
     shares: Shares,
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
-    /// The sum of [`SlotEntry::extra_slots`].
-    extra_slots: usize,
-    /// The extra slots that cost nothing, because descriptors are scarcer than memory.
-    spare_memory_slots: usize,
+    weights: Weights,
     /// A counter that increases whenever a slot is charged. Its values order the slots in `shares` by
     /// age.
     last_sequence: u64,
@@ -66,8 +61,8 @@ struct SlotEntry {
     /// another socket if the registry is still over its limit.
     is_over_limit: bool,
     is_evicted: bool,
-    /// The number of further slots that the socket's memory takes. An evicted socket takes none.
-    extra_slots: usize,
+    /// `WebSocket` once the slot is evicted, so that it takes no further slots.
+    kind: SlotKind,
     /// Set once the upgrade has completed.
     open: Option<OpenSocket>,
     /// Drops the socket's connection, for an eviction.
@@ -92,14 +87,13 @@ pub struct SocketSlot {
 impl State {
     /// Returns the number of slots, not counting those of evicted sockets.
     fn used_slots(&self) -> usize {
-        let extra_slots = self.extra_slots.saturating_sub(self.spare_memory_slots);
-        self.slots.len() - self.evicting_count + extra_slots
+        self.slots.len() - self.evicting_count + self.weights.extra_slots()
     }
 
-    fn set_extra_slots(&mut self, key: DefaultKey, count: usize) {
+    fn set_kind(&mut self, key: DefaultKey, kind: SlotKind) {
         if let Some(entry) = self.slots.get_mut(key).filter(|entry| !entry.is_evicted) {
-            self.extra_slots -= std::mem::replace(&mut entry.extra_slots, count);
-            self.extra_slots += count;
+            self.weights.change(entry.kind, kind);
+            entry.kind = kind;
         }
     }
 
@@ -125,10 +119,9 @@ impl State {
 impl SocketRegistry {
     /// Creates a registry that is limited by the descriptors in `budget`.
     pub fn with_budget(budget: Option<SocketBudget>, counters: Arc<Counters>) -> Arc<Self> {
+        let spare_memory_slots = budget.as_ref().map(|budget| budget.spare_memory_slots);
         let state = State {
-            spare_memory_slots: budget
-                .as_ref()
-                .map_or(0, |budget| budget.spare_memory_slots),
+            weights: Weights::new(spare_memory_slots.unwrap_or(0)),
             ..State::default()
         };
         Arc::new(Self {
@@ -184,25 +177,16 @@ impl SocketRegistry {
         })
     }
 
-    /// Reserves a slot for a connection that carries the requests of a socket over HTTP, and charges it to `owner`. That works
-    /// even at the limit and during shutdown, because the socket exists. Confirm the slot like that of a resume. An eviction
-    /// calls `abort`.
-    pub fn reserve_for_connection(
-        self: &Arc<Self>,
-        owner: Account,
-        abort: impl FnOnce() + Send + 'static,
-    ) -> SocketSlot {
-        let mut state = self.state.lock();
-        let key = state.slots.insert(SlotEntry {
-            abort: Some(Box::new(abort)),
-            ..SlotEntry::default()
-        });
-        state.charge(key, Some(owner));
-        state.set_extra_slots(key, READER_EXTRA_SLOTS);
-        SocketSlot {
+    /// Takes a slot for a request that is forwarded to another gateway, by the rules of a resume. It also works during shutdown,
+    /// so that those sockets last through the drain.
+    pub fn take_for_forward(self: &Arc<Self>, owner: Account) -> Option<SocketSlot> {
+        let key = self.state.lock().slots.insert(SlotEntry::default());
+        let mut slot = SocketSlot {
             sockets: Arc::clone(self),
             key,
-        }
+        };
+        slot.set_kind(SlotKind::Forward);
+        slot.confirm_resume(owner).then_some(slot)
     }
 
     /// Returns the number of sockets that the file descriptor limit allows.
@@ -333,7 +317,7 @@ impl SocketRegistry {
             return false;
         };
         state.charge(key, None);
-        state.set_extra_slots(key, 0);
+        state.set_kind(key, SlotKind::WebSocket);
         state.evicting_count += 1;
         let mut abort = None;
         if let Some(entry) = state.slots.get_mut(key) {
@@ -375,10 +359,9 @@ impl SocketRegistry {
 }
 
 impl SocketSlot {
-    /// Notes that the slot is for a reader of Server-Sent Events. Call it before `confirm`.
-    pub fn mark_reader(&self) {
-        let mut state = self.sockets.state.lock();
-        state.set_extra_slots(self.key, READER_EXTRA_SLOTS);
+    /// Notes that the slot is not for a WebSocket. Call it before the slot is confirmed.
+    pub fn set_kind(&self, kind: SlotKind) {
+        self.sockets.state.lock().set_kind(self.key, kind);
     }
 
     /// Confirms the reservation for a new session: charges the slot to `owner`, and makes room for it.
@@ -388,7 +371,7 @@ impl SocketSlot {
     /// While the registry is over its limit, this evicts other sockets, but at most:
     ///
     /// * one for this slot, if the registry was full when the slot was reserved,
-    /// * one for each of a reader's extra slots, and
+    /// * one for each of the extra slots of its kind, and
     /// * one for each of `hub_descriptors`, if the descriptor budget is exceeded.
     ///
     /// Each eviction counts `hub_descriptors` as further slots of `owner`.
@@ -444,7 +427,7 @@ impl SocketSlot {
             .slots
             .get(self.key)
             .filter(|entry| !entry.is_evicted)?;
-        let slots_to_free = usize::from(entry.is_over_limit) + entry.extra_slots;
+        let slots_to_free = usize::from(entry.is_over_limit) + entry.kind.extra_slots();
         state.charge(self.key, Some(owner));
         Some((state.used_slots(), slots_to_free))
     }
@@ -489,7 +472,7 @@ impl Drop for SocketSlot {
     fn drop(&mut self) {
         let mut state = self.sockets.state.lock();
         state.charge(self.key, None);
-        state.set_extra_slots(self.key, 0);
+        state.set_kind(self.key, SlotKind::WebSocket);
         if state
             .slots
             .remove(self.key)
@@ -582,7 +565,7 @@ mod tests {
 
     fn admit_reader(sockets: &Arc<SocketRegistry>, name: &str) -> Option<SocketSlot> {
         let slot = sockets.reserve(user(name))?;
-        slot.mark_reader();
+        slot.set_kind(SlotKind::Reader);
         slot.confirm(user(name), 0).then_some(slot)
     }
 

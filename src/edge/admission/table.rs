@@ -23,8 +23,8 @@
 //!
 //! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit. All
 //! other stages except `Exempt` and `Streaming` share the HTTP connection limit (`http_connections_max`). A connection that
-//! counts against a limit occupies one of its slots. One that has carried a poll or a send of the HTTP transport counts as a
-//! socket instead, in every stage, until it carries another kind of request.
+//! counts against a limit occupies one of its slots. One whose latest request was a poll or a send of the HTTP transport has a
+//! third limit instead. Otherwise a message to thousands of such clients would evict their connections, and those of REST callers.
 //!
 //! A connection is evictable while it waits for its client or for its turn to read, but never while its request runs. At a
 //! limit, the table evicts (closes) the oldest evictable connection of the address that has the most evictable
@@ -35,18 +35,17 @@
 //! proxy, a flood thus evicts only its own. This is not a pool: before authentication a connection has no account.
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use futures_util::task::AtomicWaker;
-use oncewire_core::session::{Account, HubId};
+use oncewire_core::session::HubId;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;
 
 use super::Rejection;
-use super::registry::{SocketRegistry, SocketSlot};
 use super::slots::RankedSlots;
 use crate::auth::Payer;
 
@@ -64,6 +63,7 @@ pub enum Stage {
     /// * It is a new session that has had to wait for the rate for changes of membership.
     /// * It is a resume that the gateway has delayed, because its client reconnects in a loop.
     /// * It has been refused, and is about to get its error response.
+    /// * It is a poll or a send of the HTTP transport, which counts against the socket limit while it is held.
     Exempt,
     /// A request is being handled.
     Handling,
@@ -81,11 +81,18 @@ pub enum Stage {
     Streaming,
 }
 
-/// A set of stages that share a limit: the handshake limit or the HTTP connection limit.
+/// A set of stages that share a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LimitClass {
     Handshake,
     Http,
+    /// The stages of `Http`, for a connection of the HTTP transport.
+    Polling,
+}
+
+impl LimitClass {
+    /// In the order in which they give up a connection if they are equally large, from last to first.
+    const ALL: [Self; 3] = [Self::Http, Self::Polling, Self::Handshake];
 }
 
 impl Stage {
@@ -125,6 +132,8 @@ impl Stage {
 pub struct ConnectionTable {
     handshakes_max: usize,
     http_connections_max: usize,
+    /// The number by which the limit of `LimitClass::Polling` exceeds `http_connections_max`.
+    polling_room: AtomicUsize,
     state: Mutex<State>,
     /// Notified when a handshake slot becomes free, or can be freed by an eviction.
     slot_freed: Notify,
@@ -137,6 +146,7 @@ struct State {
     entries: SlotMap<DefaultKey, ConnectionEntry>,
     handshakes: ClassSlots,
     http_connections: ClassSlots,
+    polling_connections: ClassSlots,
     /// The latest ticket number. A connection takes the next one whenever it enters a stage, so a lower
     /// number means that it has been in its stage for longer.
     last_ticket: u64,
@@ -179,6 +189,8 @@ struct Signals {
     /// is kept.
     close_reason: OnceLock<Rejection>,
     payer: Payer,
+    /// True from a poll or a send with a good key until a request of another kind.
+    is_polling: AtomicBool,
 }
 
 /// Identifies one visit of a connection to a stage. It combines the stage with the ticket number that the
@@ -203,6 +215,7 @@ impl State {
         match class {
             LimitClass::Handshake => &mut self.handshakes,
             LimitClass::Http => &mut self.http_connections,
+            LimitClass::Polling => &mut self.polling_connections,
         }
     }
 
@@ -258,6 +271,7 @@ impl ConnectionTable {
         Arc::new(Self {
             handshakes_max,
             http_connections_max,
+            polling_room: AtomicUsize::new(0),
             state: Mutex::default(),
             slot_freed: Notify::new(),
         })
@@ -299,7 +313,6 @@ impl ConnectionTable {
             table: Arc::clone(self),
             key,
             signals,
-            socket_slot: Mutex::default(),
         }))
     }
 
@@ -309,6 +322,9 @@ impl ConnectionTable {
         let max = match class {
             LimitClass::Handshake => self.handshakes_max,
             LimitClass::Http => self.http_connections_max,
+            LimitClass::Polling => {
+                self.http_connections_max + self.polling_room.load(Ordering::Relaxed)
+            }
         };
         state.slots(class).used < max
             || state.evict_oldest(class, Rejection::EvictedAtConnectionLimit)
@@ -321,25 +337,23 @@ impl ConnectionTable {
 
     /// Returns the number of evictable connections.
     pub fn evictable_count(&self) -> usize {
-        let state = self.state.lock();
-        state.handshakes.evictable.len() + state.http_connections.evictable.len()
+        let mut state = self.state.lock();
+        let counts = LimitClass::ALL.map(|class| state.slots(class).evictable.len());
+        counts.into_iter().sum()
     }
 
     /// Evicts a connection because file descriptors are running out. Returns false if none is evictable.
     ///
-    /// Finds the address with the most evictable connections under the handshake limit, and the address with
-    /// the most under the HTTP connection limit. Evicts the oldest connection of the larger of these two
-    /// sets. Simply evicting handshakes first would not do: a flood of idle keep-alive connections would then
+    /// Finds the address with the most evictable connections under each limit, and evicts the oldest connection of the largest of
+    /// these sets. Simply evicting handshakes first would not do: a flood of idle keep-alive connections would then
     /// survive while new connections evicted each other.
     pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
-        let largest = |slots: &ClassSlots| slots.evictable.largest(()).map(|(count, _)| count);
-        if largest(&state.http_connections) > largest(&state.handshakes) {
-            return state.evict_oldest(LimitClass::Http, reason);
-        }
-        let is_evicted = state.evict_oldest(LimitClass::Handshake, reason);
-        if is_evicted {
+        let largest = |&class: &_| Some(state.slots(class).evictable.largest(())?.0);
+        let class = LimitClass::ALL.into_iter().max_by_key(largest);
+        let is_evicted = class.is_some_and(|class| state.evict_oldest(class, reason));
+        if is_evicted && class == Some(LimitClass::Handshake) {
             self.slot_freed.notify_one();
         }
         is_evicted
@@ -351,8 +365,6 @@ pub struct StageHandle {
     table: Arc<ConnectionTable>,
     key: DefaultKey,
     signals: Arc<Signals>,
-    /// Set while the connection counts as a socket of this account.
-    socket_slot: Mutex<Option<(Account, SocketSlot)>>,
 }
 
 /// A guard for the `Upgrading` stage. If the connection is still in that stage, dropping the guard moves it
@@ -393,43 +405,26 @@ impl StageHandle {
     /// Records a request that is not an upgrade. Returns false if the HTTP connection limit is reached and no
     /// connection can be evicted, or if this connection was evicted.
     pub fn start_request(&self) -> bool {
-        *self.socket_slot.lock() = None;
+        self.signals.is_polling.store(false, Ordering::Relaxed);
         self.set_stage(Stage::Handling)
     }
 
-    /// Like `start_request`, for a poll or a send of the HTTP transport. A connection that counts as a socket goes on doing so.
+    /// Like `start_request`, for a poll or a send of the HTTP transport. The connection stays under the limit that it has.
     pub fn start_exchange(&self) -> bool {
         self.set_stage(Stage::Handling)
     }
 
-    /// Counts the connection as a socket of `owner`, and no longer against the HTTP connection limit. That lasts while it is
-    /// idle, or a message to thousands of clients would evict their connections, and those of REST callers. Returns true if the
-    /// count is new, and so needs [`StageHandle::confirm_socket`].
-    pub fn count_as_socket(&self, registry: &Arc<SocketRegistry>, owner: Account) -> bool {
-        let mut socket_slot = self.socket_slot.lock();
-        if socket_slot.as_ref().is_some_and(|(old, _)| *old == owner) {
-            return false;
-        }
-        let signals = Arc::clone(&self.signals);
-        let cut = move || signals.evicted.notify_one();
-        *socket_slot = Some((owner, registry.reserve_for_connection(owner, cut)));
-        drop(socket_slot);
-        self.set_stage(Stage::Handling);
-        true
-    }
-
-    /// Makes room among the sockets for a connection that counts as one. Returns false if the connection must be closed.
-    pub fn confirm_socket(&self) -> bool {
-        let mut socket_slot = self.socket_slot.lock();
-        socket_slot
-            .as_mut()
-            .is_some_and(|(owner, slot)| slot.confirm_resume(*owner))
+    /// Moves the connection under the limit of the HTTP transport. That limit grows by two for each of the `http_sockets` that
+    /// this gateway has, because the socket limit has set them aside.
+    pub fn mark_polling(&self, http_sockets: usize) {
+        let room = 2 * http_sockets;
+        self.table.polling_room.store(room, Ordering::Relaxed);
+        self.signals.is_polling.store(true, Ordering::Relaxed);
     }
 
     /// Moves the connection to `Upgrading`, for a request that opens a socket. Returns `None` if the handshake limit is reached
     /// and no connection can be evicted, or if this connection was evicted.
     pub fn start_handshake(self: &Arc<Self>) -> Option<UpgradingGuard> {
-        *self.socket_slot.lock() = None;
         let has_started = self.set_stage(Stage::Upgrading);
         has_started.then(|| UpgradingGuard(Arc::clone(self)))
     }
@@ -464,7 +459,7 @@ impl StageHandle {
             || self.set_stage(Stage::Handling)
     }
 
-    /// Records that an upgrade is delayed, which frees the connection's slot even if it has served earlier requests.
+    /// Records that an upgrade is delayed or a poll is held, which frees the connection's slot even if it has served earlier requests.
     pub fn start_delay(&self) {
         self.set_stage(Stage::Exempt);
     }
@@ -527,7 +522,11 @@ impl StageHandle {
     /// not, another connection may be evicted to free a slot. Returns false if no slot can be freed, or if
     /// this connection was evicted.
     fn set_stage(&self, to: Stage) -> bool {
-        let class = to.class().filter(|_| self.socket_slot.lock().is_none());
+        let is_polling = self.signals.is_polling.load(Ordering::Relaxed);
+        let class = match to.class() {
+            Some(LimitClass::Http) if is_polling => Some(LimitClass::Polling),
+            class => class,
+        };
         let mut state = self.table.state.lock();
         let Some(entry) = state.entries.get(self.key) else {
             return false;

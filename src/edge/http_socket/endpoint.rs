@@ -6,7 +6,7 @@ use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS,
-    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ORIGIN,
+    CACHE_CONTROL, CONTENT_TYPE, ORIGIN,
 };
 use axum::http::request::Parts;
 use axum::http::{self, HeaderValue, Method, StatusCode};
@@ -20,7 +20,7 @@ use super::exchange::{Action, Exchange, ExchangeError, LINE_BYTES_MAX};
 use super::key::Key;
 use super::table::{HttpSockets, with_charge};
 use crate::auth::Payer;
-use crate::edge::admission::{SocketRegistry, StageHandle};
+use crate::edge::admission::StageHandle;
 use crate::edge::origin::may_upgrade;
 use crate::edge::refusal::{ERROR_CODE_HEADER, UpgradeError};
 use crate::engine::Lane;
@@ -51,105 +51,99 @@ impl Operation {
     }
 }
 
-/// Serves polls and sends.
-pub(in crate::edge) struct Endpoint<'a> {
-    pub sockets: &'a Arc<HttpSockets>,
-    pub registry: &'a Arc<SocketRegistry>,
+/// Responds to a poll or a send.
+pub(in crate::edge) async fn respond(
+    sockets: &Arc<HttpSockets>,
+    operation: Operation,
+    request: Request,
+) -> Response {
+    let (mut head, body) = request.into_parts();
+    let engine = &sockets.engine;
+    if !may_upgrade(&head.headers, &engine.current_config().get(), true) {
+        return UpgradeError::ForeignOrigin.into_response();
+    }
+    let metrics = &engine.counters().metrics;
+    metrics.http_socket_requests.inc();
+    let mut response = match exchange(sockets, operation, &head, body).await {
+        Ok(output) => success(output),
+        Err(error) => {
+            metrics.http_socket_failures.inc();
+            tracing::debug!(?operation, %error, "a request of a socket over HTTP has failed");
+            // A key outlives its socket. Whoever uses such a key waits with those that have no token.
+            if let Some(payer) = head.extensions.get::<Payer>() {
+                payer.set(None);
+            }
+            let code = [(ERROR_CODE_HEADER, "Error.Socket.Dropped")];
+            (status_of(error), code, error.to_string()).into_response()
+        }
+    };
+    allow_origin(&mut response, head.headers.remove(ORIGIN));
+    response
 }
 
-impl Endpoint<'_> {
-    pub(in crate::edge) async fn respond(
-        &self,
-        operation: Operation,
-        request: Request,
-    ) -> Response {
-        let (mut head, body) = request.into_parts();
-        let engine = &self.sockets.engine;
-        if !may_upgrade(&head.headers, &engine.current_config().get(), true) {
-            return closing(UpgradeError::ForeignOrigin.into_response());
-        }
-        let metrics = &engine.counters().metrics;
-        metrics.http_socket_requests.inc();
-        let mut response = match self.exchange(operation, &head, body).await {
-            Ok(response) => response,
-            Err(error) => {
-                metrics.http_socket_failures.inc();
-                tracing::debug!(?operation, %error, "a request of a socket over HTTP has failed");
-                // A key outlives its socket. Whoever uses such a key waits with those that have no token.
-                if let Some(payer) = head.extensions.get::<Payer>() {
-                    payer.set(None);
-                }
-                let code = [(ERROR_CODE_HEADER, "Error.Socket.Dropped")];
-                closing((status_of(error), code, error.to_string()).into_response())
-            }
-        };
-        allow_origin(&mut response, head.headers.remove(ORIGIN));
-        response
-    }
+/// Reads and runs a request, and returns the body of its response.
+async fn exchange(
+    sockets: &Arc<HttpSockets>,
+    operation: Operation,
+    head: &Parts,
+    body: Body,
+) -> Result<Bytes, ExchangeError> {
+    let engine = &sockets.engine;
+    let time_limit = engine.current_config().get().request_timeout();
+    let reading = timeout(time_limit, read(sockets, operation, head, body));
+    let (exchange, body) = reading.await.map_err(|_| ExchangeError::Incomplete)??;
+    let mut guard = CloseOnDrop {
+        sockets,
+        key: (operation == Operation::Poll).then_some(&exchange.key),
+    };
+    let connection: &Arc<StageHandle> = head.extensions.get().ok_or(ExchangeError::Gone)?;
+    connection.mark_polling(sockets.count());
+    // The connection must be evictable while it waits in its user's line, which has no limit.
+    let evictable = Arc::clone(connection).start_reading_body();
+    engine
+        .yield_in_turn(Lane::of(exchange.key.account.principal))
+        .await;
+    connection.start_delay();
+    drop(evictable);
+    let output = sockets.run(&exchange, body).await;
+    guard.key = None;
+    output
+}
 
-    async fn exchange(
-        &self,
-        operation: Operation,
-        head: &Parts,
-        body: Body,
-    ) -> Result<Response, ExchangeError> {
-        let engine = &self.sockets.engine;
-        let time_limit = engine.current_config().get().request_timeout();
-        let reading = timeout(time_limit, self.read(operation, head, body));
-        let (exchange, body) = reading.await.map_err(|_| ExchangeError::Incomplete)??;
-        let account = exchange.key.account;
-        let connection: &Arc<StageHandle> = head.extensions.get().ok_or(ExchangeError::Gone)?;
-        let is_new = connection.count_as_socket(self.registry, account);
-        let mut guard = CloseOnDrop {
-            sockets: self.sockets,
-            key: (operation == Operation::Poll).then_some(&exchange.key),
-        };
-        engine.yield_in_turn(Lane::of(account.principal)).await;
-        let output = self.sockets.run(&exchange, body).await;
-        guard.key = None;
-        let response = success(output?);
-        // Only now is the socket known to exist, so only now may its connection evict another.
-        if is_new && !connection.confirm_socket() {
-            return Ok(closing(response));
-        }
-        Ok(response)
+/// Returns the whole body, and what its first line says. Reads no further unless that line has a good key.
+async fn read(
+    sockets: &HttpSockets,
+    operation: Operation,
+    head: &Parts,
+    mut body: Body,
+) -> Result<(Exchange, Bytes), ExchangeError> {
+    let announced_bytes = body.size_hint().upper();
+    let mut bytes = Vec::new();
+    while bytes.len() < LINE_BYTES_MAX && !bytes.contains(&b'\n') {
+        let data = next_data(&mut body).await?;
+        bytes.extend_from_slice(&data.ok_or(ExchangeError::Malformed)?);
     }
-
-    /// Returns the whole body, and what its first line says. Reads no further unless that line has a good key.
-    async fn read(
-        &self,
-        operation: Operation,
-        head: &Parts,
-        mut body: Body,
-    ) -> Result<(Exchange, Bytes), ExchangeError> {
-        let announced_bytes = body.size_hint().upper();
-        let mut bytes = Vec::new();
-        while bytes.len() < LINE_BYTES_MAX && !bytes.contains(&b'\n') {
-            let data = next_data(&mut body).await?;
-            bytes.extend_from_slice(&data.ok_or(ExchangeError::Malformed)?);
-        }
-        let exchange = self.sockets.parse(&bytes)?;
-        match (operation, exchange.action) {
-            (Operation::Poll, Action::Poll { .. }) | (Operation::Send, Action::Send { .. }) => {}
-            _ => return Err(ExchangeError::Malformed),
-        }
-        let account = exchange.key.account;
-        Payer::charge(&head.extensions, account);
-        let bytes_max = exchange.body_bytes_max();
-        let expected_bytes = announced_bytes.map_or(bytes_max, |bytes| bytes as usize);
-        if expected_bytes.max(bytes.len()) > bytes_max {
+    let exchange = Exchange::parse(&bytes, &sockets.signer)?;
+    match (operation, exchange.action) {
+        (Operation::Poll, Action::Poll { .. }) | (Operation::Send, Action::Send { .. }) => {}
+        _ => return Err(ExchangeError::Malformed),
+    }
+    let account = exchange.key.account;
+    Payer::charge(&head.extensions, account);
+    let bytes_max = exchange.body_bytes_max();
+    let expected_bytes = announced_bytes.map_or(bytes_max, |bytes| bytes as usize);
+    if expected_bytes.max(bytes.len()) > bytes_max {
+        return Err(ExchangeError::TooLarge);
+    }
+    let charge = sockets.charge(account, expected_bytes)?;
+    bytes.reserve_exact(expected_bytes.saturating_sub(bytes.len()));
+    while let Some(data) = next_data(&mut body).await? {
+        if bytes.len() + data.len() > bytes_max {
             return Err(ExchangeError::TooLarge);
         }
-        let charge = self.sockets.charge(account, expected_bytes)?;
-        bytes.reserve_exact(expected_bytes.saturating_sub(bytes.len()));
-        while let Some(data) = next_data(&mut body).await? {
-            if bytes.len() + data.len() > bytes_max {
-                return Err(ExchangeError::TooLarge);
-            }
-            bytes.extend_from_slice(&data);
-        }
-        Ok((exchange, with_charge(bytes.into(), charge)))
+        bytes.extend_from_slice(&data);
     }
+    Ok((exchange, with_charge(bytes.into(), charge)))
 }
 
 /// Returns the next piece of a body, or `None` at its end.
@@ -182,15 +176,8 @@ fn status_of(error: ExchangeError) -> StatusCode {
         ExchangeError::Incomplete => StatusCode::REQUEST_TIMEOUT,
         ExchangeError::Gone => StatusCode::GONE,
         // Not 503, which a proxy would treat as a failure of the whole gateway.
-        ExchangeError::OutOfMemory => StatusCode::TOO_MANY_REQUESTS,
+        ExchangeError::OutOfMemory | ExchangeError::SocketLimit => StatusCode::TOO_MANY_REQUESTS,
     }
-}
-
-/// Ends the connection after `response`, so that it no longer counts as a socket.
-fn closing(mut response: Response) -> Response {
-    let close = HeaderValue::from_static("close");
-    response.headers_mut().insert(CONNECTION, close);
-    response
 }
 
 /// Returns the response to a request that has succeeded. Its type tells it from the page of a proxy.

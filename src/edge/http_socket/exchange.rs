@@ -46,6 +46,8 @@ pub(super) enum ExchangeError {
     Gone,
     #[error("the gateway has reached its memory limit")]
     OutOfMemory,
+    #[error("the gateway has reached its connection limit")]
+    SocketLimit,
 }
 
 impl Exchange {

@@ -13,11 +13,12 @@
 //! pipe and its gateway. Nothing is ever repeated here: a request that doesn't fit closes the pipe, the session sees a lost
 //! connection, and the client's resume repairs that.
 
+mod ended;
 mod endpoint;
 mod exchange;
 mod key;
 mod pipe;
 mod table;
 
-pub(super) use endpoint::{Endpoint, Operation, allow_origin, success};
+pub(super) use endpoint::{Operation, allow_origin, respond, success};
 pub(super) use table::HttpSockets;

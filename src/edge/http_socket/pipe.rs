@@ -1,6 +1,6 @@
 //! The two byte streams between a socket's task and the client's requests.
 //!
-//! A pipe holds next to nothing. Output waits in the session's outbox until a poll is there to take it, so the outbox's
+//! A pipe holds at most one request's worth in each direction. Output waits in the session's outbox until a poll is there to take it, so the outbox's
 //! limits apply to it, and a newer `latest` value still replaces it. A send waits until the previous one has been read.
 
 use std::future::poll_fn;

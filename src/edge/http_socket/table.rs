@@ -12,13 +12,15 @@ use futures_util::FutureExt as _;
 use oncewire_core::session::{Account, PartialCharge};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::ended::EndedSockets;
 use super::exchange::{Action, Exchange, ExchangeError, WAIT_MAX};
 use super::key::Key;
 use super::pipe::Pipe;
 use crate::auth::ReconnectionTokens;
+use crate::edge::admission::SocketRegistry;
 use crate::edge::socket::{PARTIAL_MESSAGE_BYTES_MIN, Reset};
 use crate::engine::{Engine, Relay};
 
@@ -32,8 +34,10 @@ const SUCCESS: u8 = 1;
 pub(in crate::edge) struct HttpSockets {
     pipes: Mutex<HashMap<u128, Arc<Pipe>>>,
     pub(super) engine: Engine,
-    signer: Arc<ReconnectionTokens>,
+    pub(super) signer: Arc<ReconnectionTokens>,
+    registry: Arc<SocketRegistry>,
     relay: Option<Arc<dyn Relay>>,
+    ended: Mutex<EndedSockets>,
     shutdown_token: CancellationToken,
 }
 
@@ -60,6 +64,7 @@ impl HttpSockets {
     pub(in crate::edge) fn new(
         engine: Engine,
         signer: Arc<ReconnectionTokens>,
+        registry: Arc<SocketRegistry>,
         shutdown_token: CancellationToken,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -67,6 +72,8 @@ impl HttpSockets {
             relay: engine.relay(),
             engine,
             signer,
+            registry,
+            ended: Mutex::default(),
             shutdown_token,
         })
     }
@@ -115,9 +122,9 @@ impl HttpSockets {
         (key.encode(&self.signer), end)
     }
 
-    /// Parses the start of a request's body.
-    pub(super) fn parse(&self, body: &[u8]) -> Result<Exchange, ExchangeError> {
-        Exchange::parse(body, &self.signer)
+    /// Returns the number of this gateway's sockets.
+    pub(super) fn count(&self) -> usize {
+        self.pipes.lock().len()
     }
 
     /// Runs a request on the gateway that has its socket. `body` begins with the line of `exchange`. Returns the body of
@@ -129,29 +136,29 @@ impl HttpSockets {
     ) -> Result<Bytes, ExchangeError> {
         let key = &exchange.key;
         let output = match &self.relay {
-            Some(relay) if relay.address() != key.address => {
-                let metrics = &self.engine.counters().metrics;
-                metrics.http_socket_forwards.inc();
-                self.forward(relay, key, body).await
-            }
-            _ => self.run_here(exchange, body).await.map(Bytes::from),
+            Some(relay) if relay.address() != key.address => self.forward(relay, key, body).await?,
+            _ => self.run_here(exchange, body).await?.into(),
         };
-        self.charged(key.account, output.ok_or(ExchangeError::Gone)?)
+        self.charged(key.account, output)
     }
 
     /// Ends the socket of a poll that its client has cancelled, as the end of a connection ends a WebSocket.
     pub(super) async fn close_soon(self: Arc<Self>, key: Key) {
         sleep(CLOSE_GRACE).await;
-        let body = Bytes::from(key.encode(&self.signer) + "\n");
-        if let Ok(exchange) = self.parse(&body) {
-            // If this fails, the socket has ended, or its pings will end it.
-            let _ = self.run(&exchange, body).await;
-        }
+        let line = key.encode(&self.signer) + "\n";
+        let exchange = Exchange {
+            key,
+            action: Action::Close,
+            line_bytes: line.len(),
+        };
+        // If this does not arrive, the socket's pings end it.
+        let _ = self.run(&exchange, line.into()).await;
     }
 
-    async fn run_here(&self, exchange: &Exchange, body: Bytes) -> Option<Vec<u8>> {
-        let pipe = Arc::clone(self.pipes.lock().get(&exchange.key.id)?);
-        match exchange.action {
+    async fn run_here(&self, exchange: &Exchange, body: Bytes) -> Result<Vec<u8>, ExchangeError> {
+        let pipe = self.pipes.lock().get(&exchange.key.id).cloned();
+        let pipe = pipe.ok_or(ExchangeError::Gone)?;
+        let output = match exchange.action {
             Action::Poll { offset, wait } => pipe.poll(offset, wait).await,
             Action::Send { offset } => {
                 let input = body.slice(exchange.line_bytes..);
@@ -161,29 +168,47 @@ impl HttpSockets {
                 pipe.close();
                 None
             }
-        }
+        };
+        output.ok_or(ExchangeError::Gone)
     }
 
-    async fn forward(&self, relay: &Arc<dyn Relay>, key: &Key, body: Bytes) -> Option<Bytes> {
-        let call = timeout(FORWARD_TIMEOUT, Arc::clone(relay).call(&key.address, body));
-        let answer = self.shutdown_token.run_until_cancelled(call).await?;
-        let mut answer = answer.ok()??;
-        answer.truncate(answer.strip_suffix(&[SUCCESS])?.len());
-        Some(answer)
+    async fn forward(
+        &self,
+        relay: &Arc<dyn Relay>,
+        key: &Key,
+        body: Bytes,
+    ) -> Result<Bytes, ExchangeError> {
+        if self.ended.lock().contains(key.id) {
+            return Err(ExchangeError::Gone);
+        }
+        let slot = self.registry.take_for_forward(key.account);
+        let slot = slot.ok_or(ExchangeError::SocketLimit)?;
+        self.engine.counters().metrics.http_socket_forwards.inc();
+        let answer = tokio::select! {
+            answer = Arc::clone(relay).call(&key.address, body) => answer.unwrap_or_default(),
+            () = sleep(FORWARD_TIMEOUT) => Bytes::new(),
+            () = self.shutdown_token.cancelled() => Bytes::new(),
+            () = slot.evicted() => return Err(ExchangeError::SocketLimit),
+        };
+        let Some(output) = answer.strip_suffix(&[SUCCESS]) else {
+            self.ended.lock().insert(key.id);
+            return Err(ExchangeError::Gone);
+        };
+        Ok(answer.slice(..output.len()))
     }
 
     /// Runs a request that another gateway has forwarded, and returns the answer.
     async fn answer(self: Arc<Self>, body: Bytes) -> Bytes {
         let answer = async {
-            let exchange = self.parse(&body).ok()?;
+            let exchange = Exchange::parse(&body, &self.signer)?;
             let account = exchange.key.account;
             // A copy, because `body` is a part of a larger buffer, which a held request would keep.
-            let copy = self.charged(account, Bytes::copy_from_slice(&body)).ok()?;
+            let copy = self.charged(account, Bytes::copy_from_slice(&body))?;
             drop(body);
             let mut output = self.run_here(&exchange, copy).await?;
             output.reserve_exact(1);
             output.push(SUCCESS);
-            self.charged(account, output.into()).ok()
+            self.charged(account, output.into())
         };
         answer.await.unwrap_or_default()
     }

@@ -16,7 +16,7 @@ use oncewire_protocol::wire::{GroupName, Subprotocol};
 use super::new_session::GroupReader;
 use super::request::{SubprotocolSelection, access_token, authenticate};
 use super::{AttachedClient, Handshake, describe};
-use crate::edge::admission::StageHandle;
+use crate::edge::admission::{SlotKind, StageHandle};
 use crate::edge::origin::{may_be_rebound, may_upgrade};
 use crate::edge::query::Query;
 use crate::edge::refusal::UpgradeError;
@@ -35,6 +35,7 @@ pub(super) async fn respond(
     let request_info = describe(&request, Some(hub));
     let (mut head, _) = request.into_parts();
     let mut handshake = Handshake::new(&shared, &mut head, request_info);
+    handshake.slot_kind = SlotKind::Reader;
     let origin = head.headers.get(ORIGIN).cloned();
     let result = if !may_upgrade(&head.headers, &handshake.config, true) {
         Err(UpgradeError::ForeignOrigin)

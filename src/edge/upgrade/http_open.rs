@@ -9,8 +9,10 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use oncewire_core::session::{Account, Transport};
+use oncewire_protocol::wire::Subprotocol;
 
 use super::{Handshake, Outcome, describe};
+use crate::edge::admission::SlotKind;
 use crate::edge::http_socket::{allow_origin, success};
 use crate::edge::origin::may_use_cookies;
 use crate::edge::query::Query;
@@ -26,6 +28,7 @@ pub(super) async fn respond(
     let request_info = describe(&request, path_hub);
     let (mut head, _) = request.into_parts();
     let mut handshake = Handshake::new(&shared, &mut head, request_info);
+    handshake.slot_kind = SlotKind::Http;
     let origin = head.headers.get(ORIGIN).cloned();
     let result = Box::pin(accept(&mut handshake, head, path_hub)).await;
     let is_foreign = result == Err(UpgradeError::ForeignOrigin);
@@ -69,11 +72,13 @@ async fn accept(
 /// Puts the subprotocol of the query into the header that a WebSocket has for it. A page can't set that header.
 fn offer_subprotocol(head: &mut Parts) -> Result<(), UpgradeError> {
     let query = Query::parse(head.uri.query().unwrap_or_default())?;
-    let offer = query.subprotocol.as_deref().map(HeaderValue::from_str);
-    let offer = offer.transpose();
-    match offer.map_err(|_| UpgradeError::BadParameter("oncewire_subprotocol"))? {
-        Some(offer) => head.headers.insert(SEC_WEBSOCKET_PROTOCOL, offer),
-        None => head.headers.remove(SEC_WEBSOCKET_PROTOCOL),
+    head.headers.remove(SEC_WEBSOCKET_PROTOCOL);
+    let Some(name) = query.subprotocol else {
+        return Ok(());
     };
+    // The response does not name the choice, so there must be none.
+    let known = Subprotocol::from_name(&name).and_then(|_| HeaderValue::from_str(&name).ok());
+    let offer = known.ok_or(UpgradeError::BadParameter("oncewire_subprotocol"))?;
+    head.headers.insert(SEC_WEBSOCKET_PROTOCOL, offer);
     Ok(())
 }

@@ -74,8 +74,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::admission::{Permit, SocketSlot, StageHandle, UpgradingGuard};
-use super::http_socket::{Endpoint, Operation};
+use super::admission::{Permit, SlotKind, SocketSlot, StageHandle, UpgradingGuard};
+use super::http_socket::{self, Operation};
 use super::listener::TimeoutStream;
 use super::query::Query;
 use super::refusal::{RequestInfo, UpgradeError};
@@ -150,8 +150,20 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
     if request.method() == Method::HEAD && !request.headers().contains_key(UPGRADE) {
         return respond_to_probe(&shared);
     }
-    if let Some(operation) = Operation::of(&request) {
-        return respond_over_http(shared, path_hub, operation, request).await;
+    // These are boxed, so that an upgrade's future does not grow.
+    match Operation::of(&request) {
+        Some(Operation::Open) => {
+            return Box::pin(http_open::respond(shared, path_hub, request)).await;
+        }
+        Some(operation) => {
+            return Box::pin(http_socket::respond(
+                &shared.http_sockets,
+                operation,
+                request,
+            ))
+            .await;
+        }
+        None => {}
     }
     let request_info = describe(&request, path_hub);
     let (mut head, _) = request.into_parts();
@@ -174,23 +186,6 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
             refusal.into_response()
         }
     }
-}
-
-async fn respond_over_http(
-    shared: Arc<Shared>,
-    path_hub: Option<&str>,
-    operation: Operation,
-    request: Request,
-) -> Response {
-    // Boxed, so that an upgrade's future does not grow.
-    if operation == Operation::Open {
-        return Box::pin(http_open::respond(shared, path_hub, request)).await;
-    }
-    let endpoint = Endpoint {
-        sockets: &shared.http_sockets,
-        registry: &shared.sockets,
-    };
-    Box::pin(endpoint.respond(operation, request)).await
 }
 
 /// Tells a page whether it is worth opening a socket. Firefox delays each WebSocket after a failed one, but not an
@@ -257,6 +252,8 @@ struct Handshake {
     compression: Option<&'static str>,
     /// The SDK that the `User-Agent` names.
     sdk: Option<NamedSdk>,
+    /// Gives the socket its weight in the socket limit.
+    slot_kind: SlotKind,
 }
 
 impl Handshake {
@@ -271,6 +268,7 @@ impl Handshake {
             handshake_slot: head.extensions.remove(),
             permit: head.extensions.remove(),
             compression: None,
+            slot_kind: SlotKind::WebSocket,
             sdk: NamedSdk::of(&head.headers),
             shared: Arc::clone(shared),
             config,
@@ -399,7 +397,8 @@ impl Handshake {
     ) -> Result<AttachedClient, UpgradeError> {
         let hub = params.hub.clone();
         self.request_info.user.clone_from(&params.user_id);
-        let session = PendingSession::new(&self.shared, params, selection, self.request_info.peer);
+        let peer = self.request_info.peer;
+        let session = PendingSession::new(&self.shared, params, selection, peer, self.slot_kind);
         let mut session = self.with_deadline(session).await?;
         if session.has_connect_handler() {
             session = self

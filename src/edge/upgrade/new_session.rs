@@ -31,7 +31,7 @@ use super::connect_event::{accepted_roles, build_connect_event, select_subprotoc
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
 use super::{AttachedClient, handler_call};
 use crate::auth::TokenError;
-use crate::edge::admission::SocketSlot;
+use crate::edge::admission::{SlotKind, SocketSlot};
 use crate::edge::refusal::UpgradeError;
 use crate::edge::shared::Shared;
 use crate::engine::{
@@ -98,12 +98,14 @@ impl PendingSession {
         params: NewSessionParams,
         selection: SubprotocolSelection,
         peer: Option<SocketAddr>,
+        kind: SlotKind,
     ) -> Result<Self, UpgradeError> {
         let owner = shared.account_of(&params.hub, params.user_id.as_ref(), peer);
         let slot = shared
             .sockets
             .reserve(owner)
             .ok_or(UpgradeError::SocketLimit)?;
+        slot.set_kind(kind);
         // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.check_admission(&params.hub).await?;
         let uuid = Uuid::new_v4();
@@ -226,7 +228,6 @@ impl PendingSession {
         }
         self.params.groups = vec![reader.group.clone()];
         self.reader = Some(reader);
-        self.slot.mark_reader();
         Ok(())
     }
 

@@ -239,6 +239,7 @@ async fn try_resume(
     Handshake {
         shared,
         request_info,
+        slot_kind,
         ..
     }: &Handshake,
     handle: &HubHandle,
@@ -272,6 +273,7 @@ async fn try_resume(
     {
         Ok(socket) => {
             let owner = shared.account_of(hub, socket.user_id(), request_info.peer);
+            slot.set_kind(*slot_kind);
             if !slot.confirm_resume(owner) {
                 return Err(UpgradeError::SocketLimit.into());
             }

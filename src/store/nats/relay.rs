@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::{StatusCode, Subject};
@@ -30,7 +31,7 @@ const LARGE_MESSAGE_BYTES: usize = 1024;
 pub struct NatsRelay {
     requester: Requester,
     address: String,
-    /// The gateways that are being probed. A sender is dropped when its gateway does not answer.
+    /// The gateways that are being probed. A sender is dropped when calls to its gateway may be lost.
     probed: Mutex<HashMap<String, watch::Sender<()>>>,
     /// The bytes of the large messages since the connection's queue was last known to be empty.
     window_bytes: tokio::sync::Mutex<usize>,
@@ -72,7 +73,7 @@ impl NatsRelay {
         let _ = self.requester.client.publish(subject, body).await;
     }
 
-    /// Returns a channel that closes when the gateway at `address` stops answering.
+    /// Returns a channel that closes when the gateway at `address` stops answering, or calls may be lost.
     fn watch(self: &Arc<Self>, address: &str) -> watch::Receiver<()> {
         let mut probed = self.probed.lock();
         if let Some(sender) = probed.get(address) {
@@ -84,17 +85,32 @@ impl NatsRelay {
         receiver
     }
 
+    /// Also ends if either gateway has connected to NATS again, because that loses the messages that were on their way.
     async fn probe_while_watched(self: Arc<Self>, address: String) {
+        let own_connects = self.connect_count();
+        let first = self.probe(&address).await;
         loop {
             sleep(PROBE_INTERVAL).await;
-            let probe = self.request(address.clone(), Bytes::new());
-            let answer = self.requester.timeout(PROBE_TIMEOUT, probe).await.flatten();
+            let is_same = first.is_some()
+                && self.probe(&address).await == first
+                && self.connect_count() == own_connects;
             let mut probed = self.probed.lock();
-            if answer.is_none() || probed.get(&address).is_none_or(watch::Sender::is_closed) {
+            if !is_same || probed.get(&address).is_none_or(watch::Sender::is_closed) {
                 probed.remove(&address);
                 return;
             }
         }
+    }
+
+    /// Returns the `connect_count` of the gateway at `address`.
+    async fn probe(&self, address: &str) -> Option<Bytes> {
+        let probe = self.request(address.to_owned(), Bytes::new());
+        self.requester.timeout(PROBE_TIMEOUT, probe).await?
+    }
+
+    fn connect_count(&self) -> Bytes {
+        let connects = &self.requester.client.statistics().connects;
+        connects.load(Ordering::Relaxed).to_string().into()
     }
 }
 
@@ -126,7 +142,7 @@ impl Relay for NatsRelay {
                 tokio::spawn(async move {
                     let body = match answer {
                         Some(answer) => answer.await,
-                        None => Bytes::new(),
+                        None => relay.connect_count(),
                     };
                     relay.reply(subject, body).await;
                 });

@@ -435,7 +435,7 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         subprotocol: Subprotocol::JsonReliable,
         offered_name: None,
     };
-    PendingSession::new(shared, params, selected, None)
+    PendingSession::new(shared, params, selected, None, SlotKind::WebSocket)
         .await
         .unwrap()
 }
