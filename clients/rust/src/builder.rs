@@ -94,6 +94,9 @@ impl Builder {
     /// A watermark from another store means that the messages after it were lost with that store's session. The
     /// client then reports [`Event::SessionLost`] once, and a gap in each group. A watermark from an earlier session of
     /// this store is ignored.
+    ///
+    /// Those gaps come again at each start, until you pass a watermark from this store. If this store has a session,
+    /// the client gives it up, because the application may have processed its messages with the other store.
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         self.watermark = watermark.into();
         self.settings.uses_watermark = true;
@@ -206,6 +209,7 @@ impl Builder {
     /// The client tries to resume a stored session until the gateway accepts or refuses that, or
     /// [`Builder::reconnect_timeout`] passes. A failure to open a new session is retried only if the gateway
     /// [is busy](crate::ConnectError::is_busy).
+    /// If one of the gateway's IP addresses does not answer within 250 ms, the client also tries the next one.
     ///
     /// # Errors
     /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.

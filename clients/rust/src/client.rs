@@ -100,8 +100,12 @@ impl Client {
     /// Leaves a group. Sends no request if a [gap](crate::Event::Gap) with an error has shown that the session is out of
     /// the group, unless that gap came from your server's removal of a group that you had joined.
     ///
+    /// A gap that is due in a group that you have left waits until you are back in that group. Beyond 1,000 such
+    /// groups, it is reported at once.
+    ///
     /// # Errors
-    /// Fails as [`Client::join`] does.
+    /// Fails as [`Client::join`] does. If the session is lost while this call and a later `join` are both
+    /// unanswered, both fail with [`Error::OutcomeUnknown`], so join again.
     pub async fn leave(&self, group: &str) -> Result<Ack, Error> {
         let request = Upstream::LeaveGroup {
             group: group_name(group)?,

@@ -68,6 +68,7 @@ impl Content {
     }
 
     /// Keeps the message from being delivered to the session that publishes it.
+    /// The client also leaves it out when it catches up from history after a lost session.
     pub fn no_echo(mut self) -> Self {
         self.no_echo = true;
         self

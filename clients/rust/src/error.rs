@@ -53,6 +53,9 @@ pub enum Error {
     #[error("it may or may not have been executed: {0}")]
     OutcomeUnknown(Box<Error>),
     /// The session has ended, or could not be resumed in time. Holds a human-readable reason.
+    ///
+    /// The client also stops with this error after it has lost 32 sessions in a row, each before it could send
+    /// anything. Its requests then stay in its store.
     #[error("the session is lost: {0}")]
     SessionLost(String),
     /// Messages are gone that arrived before the application first read any. The next call of

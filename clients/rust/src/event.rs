@@ -49,6 +49,8 @@ pub enum Event {
     ///
     /// If the application has yet to finish earlier messages, the event comes at once, and again when it reads
     /// on past them. So an old message can't overwrite the last reload.
+    ///
+    /// A gap without a group follows each lost session, unless the application never reads messages.
     #[non_exhaustive]
     Gap {
         /// The group, or `None` for direct messages: those to the user, to the connection or to everybody.
