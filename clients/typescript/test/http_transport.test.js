@@ -193,6 +193,33 @@ test("over HTTP", async (t) => {
     assert.match(metrics, /^oncewire_deltas_computed_total [1-9]/m);
   });
 
+  await t.test("a hub in the query stays in each request", async (t) => {
+    const firewall = await Firewall.start(t, gateway, "refuse");
+    const getUrl = async () =>
+      (await urlOf(firewall)).replace("/hubs/chat?", "/?hub=chat&");
+    await assertEchoes(await connect(t, firewall, { ...HTTP, getUrl }), "hub");
+    assert.equal(firewall.seen(/hub=chat/).length, firewall.requests.length);
+  });
+
+  await t.test("a failed send does not hide the close frame", async (t) => {
+    const firewall = await Firewall.start(t, gateway, "refuse");
+    const client = await connect(t, firewall, HTTP);
+    const polled = Promise.withResolvers();
+    const refused = Promise.withResolvers();
+    firewall.onAnswer = ({ url }, status) => {
+      if (status === 410) setTimeout(refused.resolve, 50);
+      if (!url.endsWith("poll")) return undefined;
+      polled.resolve();
+      return refused.promise;
+    };
+    const [{ connectionId }] = client.events.connected;
+    await hub.closeConnection(connectionId);
+    await within("the poll's answer", polled.promise);
+    client.publish("late", { text: "late" }).catch(() => {});
+    await failures(client, 1);
+    assert.notEqual(client.events.disconnected[0].code, 1006);
+  });
+
   await t.test("the gateway's refusal has its status and text", async (t) => {
     const getUrl = async () => `${await urlOf(firewall)}x`;
     await assert.rejects(clientOf(t, firewall, { ...HTTP, getUrl }).start(), {

@@ -14,6 +14,8 @@ export class Firewall {
   upgrades = "pass";
   /** While set, the proxy answers each POST with this status, and a text that quotes the URL. */
   postStatus;
+  /** Gets each request and its status. The response waits for the promise that this may return. */
+  onAnswer;
   /** The `method`, `url`, `headers` and `isUpgrade` of each request. */
   requests = [];
   #sockets = new Set();
@@ -75,6 +77,7 @@ export class Firewall {
     response.on("close", () => passed.destroy());
     const [answer] = await once(passed, "response");
     const body = Buffer.concat(await answer.toArray());
+    await this.onAnswer?.(request, answer.statusCode);
     response.writeHead(answer.statusCode, answer.headers).end(body);
   }
 

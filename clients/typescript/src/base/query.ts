@@ -26,9 +26,13 @@ export function withParameters(
   return `${url.split("?")[0]}?${pairs.join("&")}`;
 }
 
-/** Returns the HTTP form of a socket's URL, without the query and its tokens. */
-export function httpUrlOf(socketUrl: string): string {
-  return socketUrl.split("?")[0]!.replace(/^ws/, "http");
+/** Adds `parameters` to a URL's path. Of its query, only the hub stays, by which a proxy may route. */
+export function withoutTokens(
+  url: string,
+  parameters: Record<string, string>,
+): string {
+  const hub = parameterOf(url, "hub");
+  return withParameters(url.split("?")[0]!, { hub, ...parameters });
 }
 
 function pairsOf(url: string): string[] {

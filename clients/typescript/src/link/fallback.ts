@@ -4,7 +4,7 @@
  * `HEAD` is answered before and after a check socket that is not.
  */
 import { deferred, within } from "../base/async.js";
-import { parameterOf, withParameters } from "../base/query.js";
+import { withoutTokens } from "../base/query.js";
 import { jsonCodec } from "../wire/json.js";
 import { CLOSE_SESSION_ENDED } from "../wire/socket.js";
 import type { Probe } from "./probe.js";
@@ -173,10 +173,7 @@ export class Fallback {
 
   /** Resolves to true if a WebSocket without a session reaches the gateway. */
   async #check(ticks: number): Promise<boolean> {
-    const url = withParameters(this.#url.split("?")[0]!, {
-      hub: parameterOf(this.#url, "hub"),
-      awps_connection_id: "check",
-    });
+    const url = withoutTokens(this.#url, { awps_connection_id: "check" });
     const { code, status } = await visit(
       OPENERS.websocket,
       url,

@@ -6,7 +6,6 @@
  */
 import { deferred, ignore, within } from "../base/async.js";
 import { isBrowser } from "../base/host.js";
-import { httpUrlOf } from "../base/query.js";
 
 /** Firefox's delay after this many failed sockets is below a second. */
 const FAILURES_BEFORE_PROBES = 3;
@@ -90,7 +89,7 @@ export class Probe {
   async #statusOf(socketUrl: string, mode: RequestMode): Promise<number> {
     if (!this.#isPossible) return NaN;
     // It asks for the socket's path, since a proxy may forward no other.
-    this.#url = httpUrlOf(socketUrl);
+    this.#url = socketUrl.split("?")[0]!.replace(/^ws/, "http");
     const abort = new AbortController();
     const { signal } = abort;
     const asked = fetch(this.#url, { method: "HEAD", mode, signal });

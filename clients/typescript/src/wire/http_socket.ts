@@ -4,7 +4,7 @@
  */
 import { deferred, ignore, sleep, within } from "../base/async.js";
 import { fromUtf8, isBrowser, toUtf8 } from "../base/host.js";
-import { httpUrlOf, withParameters } from "../base/query.js";
+import { withoutTokens, withParameters } from "../base/query.js";
 import { ByteQueue } from "./byte_queue.js";
 import type { Encoded } from "./frames.js";
 import { concat } from "./protobuf.js";
@@ -17,8 +17,9 @@ const KEEPALIVE_BYTES_MAX = 32_768;
 const WAIT_SECONDS = 25;
 /** The time between two polls that may not wait. */
 const PAUSE_MS = 500;
-/** The time for the reply to the gateway's close frame. */
-const REPLY_MS = 2_000;
+/** The time for which a send that finds its socket gone waits for a close frame. */
+const CLOSE_FRAME_MS = 2_000;
+const GONE = 410;
 /** A browser has six connections to a host for all tabs. Sends need the rest. */
 const LONG_POLLS = [1, 2, 3];
 
@@ -35,7 +36,6 @@ const CLOSE_NO_CODE = 1005;
 const LINE_BREAK = 10;
 
 export class HttpSocket implements Socket {
-  /** Without a query, which would have the tokens. */
   readonly #url: string;
   readonly #listener: SocketListener;
   readonly #abort = new AbortController();
@@ -53,15 +53,14 @@ export class HttpSocket implements Socket {
   #mayWait = !isBrowser();
 
   constructor(url: string, subprotocol: string, listener: SocketListener) {
-    this.#url = httpUrlOf(url);
+    this.#url = url.replace(/^ws/, "http");
     this.#listener = listener;
-    void this.#ended.promise.then(async (end) => {
-      listener.onClose(...end);
-      if (end[0] !== CLOSE_ABNORMAL) await within(REPLY_MS, this.#turn);
+    void this.#ended.promise.then((end) => {
       this.#abort.abort();
+      listener.onClose(...end);
     });
     if (!this.#mayWait) this.#askForLock();
-    this.#open(url, subprotocol).catch(this.#fail);
+    this.#open(subprotocol).catch(this.#fail);
   }
 
   get bufferedBytes(): number {
@@ -112,8 +111,8 @@ export class HttpSocket implements Socket {
     }
   }
 
-  async #open(url: string, subprotocol: string): Promise<void> {
-    const address = withParameters(url.replace(/^ws/, "http"), {
+  async #open(subprotocol: string): Promise<void> {
+    const address = withParameters(this.#url, {
       oncewire_http: "open",
       oncewire_subprotocol: subprotocol,
     });
@@ -149,7 +148,6 @@ export class HttpSocket implements Socket {
       if (opcode === CLOSE) {
         const code = payload.subarray(0, 2);
         const reason = fromUtf8(payload.subarray(2));
-        this.#write(CLOSE, code);
         return this.#ended.resolve([bigEndian(code) || CLOSE_NO_CODE, reason]);
       }
       if (opcode === PING) this.#write(PONG, payload);
@@ -202,8 +200,11 @@ export class HttpSocket implements Socket {
     keepalive = false,
   ): Promise<Uint8Array> {
     const body = concat([toUtf8(`${this.#key} ${numbers}\n`), bytes]);
-    const url = `${this.#url}?oncewire_http=${action}`;
+    const url = withoutTokens(this.#url, { oncewire_http: action });
     const response = await this.#post(url, body, keepalive);
+    if (action === "send" && response.status === GONE) {
+      await within(CLOSE_FRAME_MS, this.#ended.promise);
+    }
     if (!isSuccess(response)) throw new Error(`HTTP status ${response.status}`);
     return new Uint8Array(await response.arrayBuffer());
   }
