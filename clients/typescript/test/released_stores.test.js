@@ -45,7 +45,7 @@ const UNSENT = [
 ];
 
 test("the stores of all clients are as the released commits wrote them", () => {
-  for (const release of ["4720bb16", "c832422b", "7e79d4f3"]) {
+  for (const release of ["4720bb16", "c832422b", "7e79d4f3", "bf3111d6"]) {
     assert.ok(RELEASES.includes(release), release);
   }
   const actual = [];
