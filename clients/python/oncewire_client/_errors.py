@@ -147,7 +147,8 @@ class QueueFull(OncewireError):
     """A `Client` or `AsyncClient` has no room for your message, and has not queued it.
 
     Either the client already has `queue_max` queued and failed messages, or the disk of
-    its store is nearly full.
+    its store is nearly full. The client reserves 12 MiB, because sending needs disk
+    space too.
 
     ```python
     from oncewire_client import QueueFull
@@ -164,6 +165,10 @@ class StoreError(OncewireError):
     """A client can't use its store, which is its SQLite file.
 
     Another client has the file open, the file is damaged, or the disk can't be written.
+
+    If the file is damaged, move it and its `-wal` file aside, and don't restore a
+    backup. To rescue the queued messages, run `sqlite3 FILE .recover`, and look at the
+    table `outbox`. A row with an `ack_id` may have been published already.
 
     ```python
     from oncewire_client import Client, StoreError
@@ -198,7 +203,9 @@ class WorkerStuck(OncewireError):
     `Hub.work` and `AsyncHub.work` raise this error if all `concurrency` handlers are
     still running `grace_seconds` after their time limit, `renew_for_seconds`. Only the
     end of the process stops those handlers. So let this error end your program, and
-    have a supervisor such as systemd restart the program.
+    have a supervisor such as systemd restart the program. If `work` ran in the main
+    thread, Python gets `grace_seconds` plus 3 seconds to exit, and the worker then ends
+    the process with status 1.
 
     ```python
     from oncewire_client import WorkerStuck

@@ -199,6 +199,11 @@ class AsyncClient:
         Raises `StoreError` if another client has the store open, and `ValueError` if a
         number is out of range. Raises `RuntimeError` if gevent or eventlet has patched
         Python's threads. Use `Hub` in such a program.
+
+        A call of `get_url`, and a new session's handshake, may each take six times
+        `response_seconds`. If a URL above 8 KiB fails three times in a row, the client
+        logs its length, and calls `get_url` before each attempt. The client trusts the
+        system's TLS certificates.
         """
         if not retry_seconds >= 0:
             raise ValueError("retry_seconds must be 0 or more")
@@ -331,6 +336,11 @@ class AsyncClient:
           session published. The client does not send the message again.
         - The client can't write to its store. The message may be in the queue.
 
+        A lost session leaves at most 100 outcomes unknown. If a proxy closes the socket
+        because of a frame, the largest unanswered message gets `OutcomeUnknown`, and
+        the others are sent again. If the gateway can't parse a frame, all messages that
+        were sent but not published fail with the code `BadRequest`.
+
         ```python
         is_new = await client.publish("alarms", "Door open", message_id="alarm-17")
         ```
@@ -394,6 +404,9 @@ class AsyncClient:
         `AccessDenied` if the client has stopped, and `RuntimeError` if it has only a
         fixed URL.
 
+        Joins and publishes wait during a refresh. Refreshes and refused joins together
+        call `get_url` at most 20 times in a burst, and then twice a second.
+
         ```python
         await client.refresh_token()
         await client.publish("tickets.17", "I am on it")
@@ -455,6 +468,9 @@ class AsyncClient:
         Suppose that you have read a group and left it. If you join again with a
         `rewind` by number or by time, the reader reports a gap instead, because that
         rewind could repeat messages.
+
+        That also holds if the token lists the group and the URL has `oncewire_rewind`.
+        Once you have left 10,000 groups, it holds for every group.
 
         Raises `RuntimeError` if the group already has an open reader, and `ValueError`
         if `name` is empty.
@@ -717,6 +733,11 @@ class Client:
         Raises `StoreError` if another client has the store open, and `ValueError` if a
         number is out of range. Raises `RuntimeError` if gevent or eventlet has patched
         Python's threads. Use `Hub` in such a program.
+
+        A call of `get_url`, and a new session's handshake, may each take six times
+        `response_seconds`. If a URL above 8 KiB fails three times in a row, the client
+        logs its length, and calls `get_url` before each attempt. The client trusts the
+        system's TLS certificates.
         """
         self._async = _NeverSuspending(
             get_url,
@@ -794,6 +815,9 @@ class Client:
         Suppose that you have read a group and left it. If you join again with a
         `rewind` by number or by time, the reader reports a gap instead, because that
         rewind could repeat messages.
+
+        That also holds if the token lists the group and the URL has `oncewire_rewind`.
+        Once you have left 10,000 groups, it holds for every group.
 
         Raises `RuntimeError` if the group already has an open reader, and `ValueError`
         if `name` is empty.

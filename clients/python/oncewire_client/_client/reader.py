@@ -234,6 +234,10 @@ class AsyncReader:
         token lacks the role to leave, the client logs a warning, stays a member, and
         drops the group's messages.
 
+        The next reader also begins with a gap if the client had not caught up yet, has
+        dropped messages after your server added it again, or lost its connection during
+        the new join.
+
         Raises `RuntimeError` for the reader from `Client.messages`, which has no group.
 
         ```python

@@ -51,6 +51,9 @@ class AsyncHub(Operations):
           It may be `math.inf`. Whatever you choose, an open stream retries for at least
           60 seconds, and a worker retries forever.
 
+        The timeouts and the connection limit are those of `Hub`, except that the limit
+        applies to each event loop.
+
         Raises `ValueError` if an argument is invalid, or if there is no connection
         string.
         """
@@ -249,6 +252,18 @@ class Hub:
         - `retry_seconds` is how long a failed call is retried, by default 10 seconds.
           It may be `math.inf`. Whatever you choose, an open stream retries for at least
           60 seconds, and a worker retries forever.
+
+        **Timeouts.** By default, a call waits at most 25 seconds: 10 for retries, about
+        5 for the last attempt, and up to 10 for a large upload. A higher
+        `retry_seconds` also gives an upload more time. On top of that, an attempt gets
+        5 seconds to connect, which doubles after each timeout, up to 20 seconds. In
+        this class, that limit applies to each address of the host, and not to the DNS
+        lookup. Retries cause at most one warning in 30 seconds.
+
+        **Connection limit.** Up to 100 requests run at a time, not counting workers,
+        jobs and streams. A further call waits for its turn. It raises `Unavailable`
+        only if the gateway answers no call for `retry_seconds`, and for at least 5
+        seconds.
 
         Raises `ValueError` if an argument is invalid, or if there is no connection
         string.

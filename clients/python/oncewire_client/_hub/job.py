@@ -170,6 +170,13 @@ class AsyncJob(JobFields):
         raises it too, and the worker abandons the job. Your iterator may also call
         `release`, `abandon` or `dead_letter`, and the result is then `False`.
 
+        In `Hub.work`, cancelling the stream also sets `Job.cancelled`, which a blocking
+        iterator can check while it waits.
+
+        To publish a result too, call `Hub.publish` last in your iterator, with
+        `message_id=job.key`. If the job runs again with a different result, that call
+        raises `PayloadMismatch`, which fails the attempt unless you catch it.
+
         ```python
         words = (f"{word} " for word in job.data["text"].split())
         await job.stream("answers", words, stream_id=job.data["id"])

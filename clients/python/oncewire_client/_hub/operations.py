@@ -261,6 +261,12 @@ class Operations:
         the waiting one, the waiting call returns `None`, and has published nothing. A
         later `publish` without `latest` to the same group waits for both values.
 
+        That wait uses up `retry_seconds`, and can double the call's longest time. If a
+        `latest` call was cancelled or raised `OutcomeUnknown`, the group's next
+        `publish` first repeats that request, and raises `Unavailable` if it gets no
+        answer. So the old value may still be published, but once and in order. This
+        object remembers such requests for 1,000 groups.
+
         This method sends `metadata` in HTTP headers. So a key may have only lowercase
         ASCII letters, digits and `_.-`. A value must be printable ASCII, without
         commas, and without spaces at its ends. Other metadata raises `ValueError`.
@@ -558,6 +564,9 @@ class Operations:
         raises that exception. The group's members never see the exception's text. Your
         iterator is closed in every case, but a blocking iterator only after its `next`
         has returned.
+
+        Chunks are sent in batches, and reading pauses while 64 KiB are unsent. This
+        call notices a cancellation within about a second.
 
         ```python
         words = ["Hello, ", "Ada"]
