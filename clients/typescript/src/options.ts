@@ -123,15 +123,19 @@ export interface ClientOptions {
    * Long polling differs from a WebSocket in these ways:
    *
    * - A Content Security Policy must allow the gateway's `https:` address in
-   *   `connect-src`.
+   *   `connect-src`. Otherwise the client can't fall back, or name the cause.
    * - Messages are not compressed.
    * - Your `connect` handler (webhook) gets cookies only from a page on the
    *   gateway's own host, in `public_urls` or in `allowed_origins`.
    * - A tab that the browser has frozen can't answer the gateway's pings. So its
    *   connection drops, and its session may expire.
    * - When the user leaves the page, a publish in `pagehide` may not be sent.
-   * - In a browser, three clients of an origin can wait for a gateway's messages.
-   *   Further clients ask twice a second, as do all on a page without https.
+   * - In a browser, two clients of an origin can wait for a gateway's messages.
+   *   Further clients ask twice a second, as do all on a page without https. If
+   *   three origins of one site use a gateway, it needs a proxy with HTTP/2.
+   *
+   * A browser can't tell a slow handshake from a blocked one. So if your `connect`
+   * handler takes longer than 6 seconds, `"auto"` may call it a second time.
    */
   transport?: Transport | "auto";
   /**

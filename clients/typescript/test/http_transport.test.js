@@ -257,6 +257,31 @@ test("the fallback", { concurrency: true }, async (t) => {
     });
   }
 
+  for (const upgrades of ["strip", "hang"]) {
+    run(`outlasts a 502 after "${upgrades}"`, upgrades, async (t, firewall) => {
+      firewall.failingPosts = upgrades === "strip" ? 3 : 1;
+      const options =
+        upgrades === "strip" ? PATIENT : { responseTimeoutMs: 2_000 };
+      const client = await connect(t, firewall, options);
+      assert.deepEqual([client.transport, client.events.error], ["http", []]);
+      if (upgrades === "hang") assert.deepEqual(client.events.disconnected, []);
+    });
+  }
+
+  run("does not wait for a hang to report a 401", "hang", async (t, via) => {
+    const getUrl = async () => `${await urlOf(via)}x`;
+    const client = clientOf(t, via, { responseTimeoutMs: 2_000, getUrl });
+    await assert.rejects(client.start(), { status: 401 });
+    assert.equal(via.seen(OPEN).length, 1);
+  });
+
+  run("also serves a token refresh", "pass", async (t, firewall) => {
+    const client = await connect(t, firewall, { responseTimeoutMs: 2_000 });
+    firewall.upgrades = "hang";
+    await within("the refresh", client.refreshToken());
+    assert.deepEqual([client.transport, client.events.error], ["http", []]);
+  });
+
   run("keeps the session", "pass", async (t, firewall) => {
     const client = await connect(t, firewall, PATIENT);
     assert.deepEqual(firewall.seen(HEAD), []);

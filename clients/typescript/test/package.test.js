@@ -23,10 +23,10 @@ import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 
-test("gzipped, the build for browsers has at most 51.5 KB, and that for Node.js 53.8 KB", async () => {
+test("gzipped, the build for browsers has at most 51.6 KB, and that for Node.js 53.9 KB", async () => {
   const builds = [
-    { name: "browser.js", bytesMax: 51_500 },
-    { name: "node.js", bytesMax: 53_800 },
+    { name: "browser.js", bytesMax: 51_600 },
+    { name: "node.js", bytesMax: 53_900 },
   ];
   for (const { name, bytesMax } of builds) {
     const { length } = gzipSync(await readFile(path.join(root, "dist", name)));
@@ -34,7 +34,7 @@ test("gzipped, the build for browsers has at most 51.5 KB, and that for Node.js 
   }
 });
 
-test("gzipped, the client adds at most 49.9 KB to an application for browsers", async () => {
+test("gzipped, the client adds at most 50 KB to an application for browsers", async () => {
   const { outputFiles } = await build({
     stdin: {
       contents: 'export { OncewireClient } from "oncewire-client";',
@@ -47,7 +47,7 @@ test("gzipped, the client adds at most 49.9 KB to an application for browsers", 
     write: false,
   });
   const { length } = gzipSync(outputFiles[0].contents);
-  assert.ok(length <= 49_900, `the bundle has ${length} bytes`);
+  assert.ok(length <= 50_000, `the bundle has ${length} bytes`);
 });
 
 test("the package exports only classes and stores", () => {

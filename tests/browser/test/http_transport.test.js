@@ -54,9 +54,9 @@ test("Chromium where WebSockets are blocked", async (t) => {
     const waiting = () => tabs.filter((tab) => waits.get(tab) === "25");
     await publishInAll();
     await until("each tab's poll", () => waits.size === 10);
-    assert.deepEqual(waiting(), tabs.slice(0, 3));
+    assert.deepEqual(waiting(), tabs.slice(0, 2));
     await tabs[0].close();
-    await until("the lock's next holder", () => waiting().length === 4);
+    await until("the lock's next holder", () => waiting().length === 3);
     await publishInAll();
   });
 

@@ -14,6 +14,8 @@ export class Firewall {
   upgrades = "pass";
   /** While set, the proxy answers each POST with this status, and a text that quotes the URL. */
   postStatus;
+  /** It answers this many further POSTs with 502, as if it had met a dead backend. */
+  failingPosts = 0;
   /** Gets each request and its status. The response waits for the promise that this may return. */
   onAnswer;
   /** The `method`, `url`, `headers` and `isUpgrade` of each request. */
@@ -67,6 +69,10 @@ export class Firewall {
 
   async #forward(request, response) {
     const { method, url: path, headers } = request;
+    if (method === "POST" && this.failingPosts > 0) {
+      this.failingPosts--;
+      return response.writeHead(502).end();
+    }
     if (method === "POST" && this.postStatus) {
       response.writeHead(this.postStatus, { "content-type": "text/plain" });
       return response.end(`no POST to ${path}`);

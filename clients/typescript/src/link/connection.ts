@@ -296,7 +296,7 @@ export class Connection {
   }
 
   #onBlocked(): void {
-    const attempt = this.#attempt;
+    const attempt = this.#successor ?? this.#attempt;
     if (attempt?.socket?.enter("http")) attempt.ticks = 0;
   }
 
@@ -424,6 +424,8 @@ export class Connection {
     const successor = this.#successor;
     if (successor && ++successor.ticks > CONNECT_TICKS) {
       this.#drop(successor, NOT_ACCEPTED);
+    } else if (successor && !successor.isReturn) {
+      this.#offerHttp(successor);
     }
     const attempt = this.#attempt;
     if (!attempt) return;
@@ -433,15 +435,20 @@ export class Connection {
       if (reason) this.#drop(attempt, reason);
       return;
     }
-    if (attempt.socket && attempt.ticks >= SLOW_TICKS) {
-      this.#fallback.onSlow(attempt.socket.url);
-    }
+    this.#offerHttp(attempt);
     const limit = attempt.isResume
       ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT
       : CONNECT_TICKS;
     if (attempt.ticks <= Math.min(limit, CONNECT_TICKS)) return;
     this.#drop(attempt, attempt.socket ? NOT_ACCEPTED : URL_IS_LATE);
     if (!attempt.socket) this.#owner.onError(new Error(URL_IS_LATE));
+  }
+
+  /** Lets HTTP race a WebSocket that has no frame yet, if they are blocked. */
+  #offerHttp({ socket, ticks }: Attempt): void {
+    if (!socket || ticks < SLOW_TICKS) return;
+    if (this.#fallback.next === "http") socket.enter("http");
+    else this.#fallback.onSlow(socket.url);
   }
 
   #drop(attempt: Attempt, reason: string): void {

@@ -16,6 +16,8 @@ import { TICKS_PER_TIMEOUT } from "./watchdog.js";
 const CHECK_TICKS = 3;
 /** The pause after a diagnosis doubles up to this, until a socket works. */
 const PAUSE_TICKS_MAX = 4 * TICKS_PER_TIMEOUT;
+/** So many sockets over HTTP may fail in a row, as at a dead gateway of a cluster. */
+const HTTP_FAILURES_MAX = 3;
 /** The time on HTTP until the next check, which doubles. */
 const RETURN_TICKS_MIN = 2 * TICKS_PER_TIMEOUT;
 const RETURN_TICKS_MAX = 60 * TICKS_PER_TIMEOUT;
@@ -63,6 +65,7 @@ export class Fallback {
   #isBlocked = false;
   /** False once the failures since a socket has worked have an explanation. */
   #mayReport = true;
+  #httpFailures = 0;
 
   constructor(
     option: Transport | "auto",
@@ -108,16 +111,19 @@ export class Fallback {
     this.#pauseTicks = 1;
     this.#isBlocked = false;
     this.#mayReport = true;
+    this.#httpFailures = 0;
   }
 
   /** A socket still has no frame. */
   onSlow(url: string): void {
-    if (this.next === "http" || this.#isBlocked) return;
-    void this.#diagnose(url);
+    if (!this.#isBlocked) void this.#diagnose(url);
   }
 
   /** A socket has ended without a sign of the gateway. */
   onFailed(url: string, reason: string): void {
+    if (this.next === "http" && ++this.#httpFailures <= HTTP_FAILURES_MAX) {
+      return;
+    }
     // If neither transport works, either may be the first to recover.
     if (this.#option === "auto" && this.#isBlocked && !this.#mayReport) {
       this.next = this.next === "http" ? "websocket" : "http";

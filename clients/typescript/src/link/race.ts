@@ -28,14 +28,13 @@ export interface RaceListener extends SocketListener {
 }
 
 export class Race {
-  /** The socket that has delivered the first frame. */
+  /** The socket that has delivered the first frame, or the gateway's refusal. */
   winner: Socket | undefined;
   readonly #subprotocol: string;
   readonly #isResume: boolean;
   readonly #listener: RaceListener;
-  readonly #sockets: Partial<Record<Transport, Socket>> = {};
   /** The sockets that have not ended. */
-  #running = 0;
+  readonly #sockets = new Map<Transport, Socket>();
 
   constructor(
     readonly url: string,
@@ -50,31 +49,37 @@ export class Race {
 
   /** Opens a socket. Returns false if it is too late, or there is one already. */
   enter(transport: Transport): boolean {
-    if (this.winner || this.#sockets[transport]) return false;
+    if (this.winner || this.#sockets.has(transport)) return false;
     const listener = this.#listener;
     const socket = OPENERS[transport](this.url, this.#subprotocol, {
       onOpen: listener.onOpen,
       onMessage: (encoded) => {
-        if (!this.winner) this.#decide(socket, transport);
+        if (!this.winner) {
+          this.#decide(socket);
+          listener.onWon(transport);
+        }
         if (socket === this.winner) listener.onMessage(encoded);
       },
-      onClose: (...end) => {
-        this.#running--;
-        const isLast = this.winner ? socket === this.winner : !this.#running;
-        if (isLast) listener.onClose(...end);
+      onClose: (code, reason, status) => {
+        this.#sockets.delete(transport);
+        // The gateway would refuse the other socket too.
+        if (!this.winner && status) this.#decide(socket);
+        const isLast = this.winner
+          ? socket === this.winner
+          : this.#sockets.size === 0;
+        if (isLast) listener.onClose(code, reason, status);
       },
     });
-    this.#sockets[transport] = socket;
-    this.#running++;
+    this.#sockets.set(transport, socket);
     return true;
   }
 
   close(code: number): void {
-    for (const socket of Object.values(this.#sockets)) socket.close(code);
+    for (const socket of this.#sockets.values()) socket.close(code);
   }
 
   terminate(): boolean {
-    const sockets = Object.values(this.#sockets);
+    const sockets = [...this.#sockets.values()];
     return sockets.map((socket) => socket.terminate()).every(Boolean);
   }
 
@@ -83,12 +88,11 @@ export class Race {
    * opened. If its resume takes the session all the same, the winner drops, and
    * the client resumes as after any drop.
    */
-  #decide(winner: Socket, transport: Transport): void {
+  #decide(winner: Socket): void {
     this.winner = winner;
     const code = this.#isResume ? CLOSE_TO_RESUME : CLOSE_NORMAL;
-    for (const socket of Object.values(this.#sockets)) {
+    for (const socket of this.#sockets.values()) {
       if (socket !== winner) socket.close(code);
     }
-    this.#listener.onWon(transport);
   }
 }

@@ -20,8 +20,11 @@ const PAUSE_MS = 500;
 /** The time for which a send that finds its socket gone waits for a close frame. */
 const CLOSE_FRAME_MS = 2_000;
 const GONE = 410;
-/** A browser has six connections to a host for all tabs. Sends need the rest. */
-const LONG_POLLS = [1, 2, 3];
+/**
+ * A browser has six connections to a host for all tabs of a site, but each origin has
+ * its own locks. These leave room for a second origin, and for sends.
+ */
+const LONG_POLLS = [1, 2];
 
 const FINAL = 0x80;
 const MASKED = 0x80;
