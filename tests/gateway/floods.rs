@@ -4,6 +4,8 @@
 //! Each memory limit is a few times the measured use, and far below the use without the protection under
 //! test. With `ONCEWIRE_FULL_SIZE=1`, the slow floods are larger.
 
+use std::time::Instant;
+
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::iter;
@@ -12,6 +14,7 @@ use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::lag::metric;
 use crate::support::*;
 
 /// The number of sockets handled concurrently.
@@ -228,6 +231,46 @@ async fn slow_request_heads_are_cut_and_keep_nobody_out() {
     tokio::join!(join_all(slow), newcomers);
     let held = gateway.resident_mib();
     assert!(held < 40, "{held} MiB after 400 slow heads");
+}
+
+#[tokio::test]
+async fn held_polls_keep_nobody_out_and_cancelled_ones_are_freed() {
+    const WAIT_SECONDS: u64 = 25;
+    let count = scaled_count(200, 2_000);
+    repeat_until_conclusive(async || {
+        let (gateway, _file) = start_gateway("http_connections_max = 25\nmetrics = true\n").await;
+        let address = gateway.address;
+        let mut bystander = Bystander::of(&gateway).await;
+        let started_at = Instant::now();
+        let mut polls = Vec::new();
+        for _ in 0..count {
+            let (socket, _) = HttpSocket::session(address, "hoarder").await;
+            let line = format!("{} {} {WAIT_SECONDS}\n", socket.key, socket.received);
+            let request = socket.request("poll", line.as_str());
+            polls.push(request.send_partial(line.len()).await);
+        }
+        // Each socket's first poll has brought its `connected` message.
+        let requests = async || metric(address, "http_socket_requests_total").await as usize;
+        wait_until(async || requests().await >= 2 * count).await;
+
+        bystander.expect_served().await;
+        let target = format!("/api/hubs/{HUB}/users/hoarder?api-version=2024-12-01");
+        assert_eq!(signed_at(address, "HEAD", &target).send().await.status, 200);
+        let sockets = async || metric(address, "http_sockets").await as usize;
+        wait_until(async || sockets().await == count).await;
+        let held = gateway.resident_mib();
+        assert!(held < scaled_count(40, 200), "{held} MiB for {count} polls");
+
+        drop(polls);
+        // A poll that has been answered can't be cancelled any more.
+        if started_at.elapsed().as_secs() >= WAIT_SECONDS {
+            return false;
+        }
+        wait_until(async || sockets().await == 0).await;
+        bystander.expect_served().await;
+        true
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use crate::frame::{self, Opcode};
 
-type OnRead = dyn Fn(&[u8]) + Send;
+type OnRead = dyn Fn(usize, &[u8]) + Send;
 
 /// The behaviour of some sockets.
 pub struct Crowd {
     pub sockets: usize,
-    /// Returns a socket's upgrade request, if any, given its index. Nothing else is sent before the response.
+    /// Returns a socket's upgrade request, if any, given its index. Nothing else is sent before the response. In the
+    /// HTTP transport, the request `open` takes that place.
     pub upgrade: Box<dyn Fn(usize) -> Option<String> + Send>,
     /// Returns a socket's next part, given its index and the number of parts sent, or `None` if it has none now.
     pub part: Box<dyn Fn(usize, u64) -> Option<Part> + Send>,
@@ -24,7 +25,7 @@ pub struct Crowd {
     pub lifetime: Option<Duration>,
     /// The text on whose arrival a socket is dropped and replaced.
     pub last_text: Option<&'static str>,
-    /// Gets the bytes of each read.
+    /// Gets the socket's index and the bytes of each read.
     pub on_read: Box<OnRead>,
     /// True if a WebSocket that the server closes is replaced. Other sockets always are.
     pub returns: bool,
@@ -72,7 +73,7 @@ impl Crowd {
             ack_interval: Duration::ZERO,
             lifetime: None,
             last_text: None,
-            on_read: Box::new(|_| {}),
+            on_read: Box::new(|_, _| {}),
             returns: true,
             goal: Goal {
                 count: 0,

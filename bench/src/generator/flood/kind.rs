@@ -14,7 +14,7 @@ use super::handler::{CALLS_MAX, LARGE_EVENT, SLOW_EVENT};
 use super::requests::{
     self, ATTACKER, GROUP, LOBBY_MEMBERS, WATCHERS, attacker, guest, member, upgrade,
 };
-use super::{compression, renewals};
+use super::{compression, http_sockets, renewals};
 use crate::endpoint::{ClientRole, Endpoint};
 use crate::message::HUB;
 
@@ -299,6 +299,39 @@ pub const KINDS: &[Kind] = &[
         },
     ),
     Kind::new(
+        "held-polls",
+        "One user holds a poll on each of 2,500 sockets of the HTTP transport. Bystanders also send 500 kB through REST",
+        http_sockets::held_polls,
+    )
+    .with(Setup::Uploads),
+    Kind::new(
+        "cancelled-polls",
+        "The same on 500 sockets, while 100 more cancel their poll after a second and are replaced",
+        http_sockets::cancelled_polls,
+    )
+    .with(Setup::Uploads),
+    Kind::new(
+        "empty-polls",
+        "One user polls without waiting on 500 sockets. Bystanders also send 500 kB through REST",
+        http_sockets::empty_polls,
+    )
+    .with(Setup::Uploads),
+    Kind::new(
+        "http-publishes",
+        "The same, but each socket sends 64 empty publishes before each poll",
+        http_sockets::publishes,
+    )
+    .with(Setup::Uploads),
+    Kind::new(
+        "never-polled",
+        "500 subscribers over HTTP never poll, while two clients publish 16 KiB messages",
+        |endpoint| {
+            let members = http_sockets::absent_members(endpoint, 500);
+            let publishers = bulk_publishers(endpoint).until(500, "full outboxes", FULL_OUTBOXES);
+            vec![members, publishers]
+        },
+    ),
+    Kind::new(
         "filter",
         "4 connections send through REST with a 15 KB filter, over 10,000 idle sessions",
         |endpoint| {
@@ -527,7 +560,7 @@ fn large_pings(endpoint: &Endpoint) -> Crowd {
     let mut senders = Crowd::clients(600, request).until(600, "pongs", Text(PONG));
     let pongs = Arc::<AtomicUsize>::default();
     let counter = Arc::clone(&pongs);
-    senders.on_read = Box::new(move |bytes| {
+    senders.on_read = Box::new(move |_, bytes| {
         let count = memmem::find_iter(bytes, PONG).count();
         counter.fetch_add(count, Ordering::Relaxed);
     });

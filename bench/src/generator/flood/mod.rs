@@ -6,6 +6,7 @@
 mod compression;
 pub mod crowd;
 pub mod handler;
+mod http_sockets;
 pub mod kind;
 mod renewals;
 mod requests;

@@ -32,7 +32,7 @@ pub fn crowds(endpoint: &Endpoint, roles: [&str; 2]) -> Vec<Crowd> {
     openers.last_text = Some(CONNECTED);
     openers.returns = false;
     let opened = Arc::clone(&sessions);
-    openers.on_read = Box::new(move |bytes| opened.lock().extend(parse_connected(bytes)));
+    openers.on_read = Box::new(move |_, bytes| opened.lock().extend(parse_connected(bytes)));
     let openers = openers.until(SESSIONS as u64, "sessions", Evidence::Text(CONNECTED));
 
     let publisher = Crowd::clients(1, attacker(endpoint))

@@ -284,7 +284,7 @@ impl Driver {
             bytes: &self.buffer[..old_bytes + new_bytes],
             old_bytes,
         };
-        (self.crowd.on_read)(&input.bytes[old_bytes..]);
+        (self.crowd.on_read)(peer.index, &input.bytes[old_bytes..]);
         peer.tail = input.tail();
         let refusals = input.count(r#""success":false"#);
         self.stats.refusals += refusals;
@@ -309,7 +309,8 @@ impl Driver {
             if !peer.is_upgrading {
                 continue;
             }
-            if status != 101 {
+            // The HTTP transport opens a socket with 200.
+            if !matches!(status, 101 | 200) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
             self.upgrading -= 1;
