@@ -23,7 +23,6 @@ use crate::auth::Payer;
 use crate::edge::admission::StageHandle;
 use crate::edge::origin::may_upgrade;
 use crate::edge::refusal::{ERROR_CODE_HEADER, UpgradeError};
-use crate::engine::Lane;
 
 /// The value of a request's parameter `oncewire_http`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,9 +99,7 @@ async fn exchange(
     connection.mark_polling(sockets.count());
     // The connection must be evictable while it waits in its user's line, which has no limit.
     let evictable = Arc::clone(connection).start_reading_body();
-    engine
-        .yield_in_turn(Lane::of(exchange.key.account.principal))
-        .await;
+    sockets.wait_for_turn(exchange.key.account.principal).await;
     connection.start_delay();
     drop(evictable);
     let output = sockets.run(&exchange, body).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use oncewire_core::session::{Account, PartialCharge};
+use oncewire_core::session::{Account, PartialCharge, Principal};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::sleep;
@@ -22,12 +22,14 @@ use super::pipe::Pipe;
 use crate::auth::ReconnectionTokens;
 use crate::edge::admission::SocketRegistry;
 use crate::edge::socket::{PARTIAL_MESSAGE_BYTES_MIN, Reset};
-use crate::engine::{Engine, Relay};
+use crate::engine::{Engine, KeyedSemaphore, Relay};
 
 /// The time for a close frame to pass, after a client has cancelled its poll or the gateway has stopped listening.
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
 /// The time after which a forwarded request or its answer counts as lost.
 const FORWARD_TIMEOUT: Duration = WAIT_MAX.saturating_add(Duration::from_secs(3));
+/// The most requests of one principal that go on in one round of the runtime.
+const REQUESTS_PER_ROUND_MAX: usize = 16;
 /// The last byte of the answer to a forwarded request that has succeeded. Any other answer is empty.
 const SUCCESS: u8 = 1;
 
@@ -38,6 +40,7 @@ pub(in crate::edge) struct HttpSockets {
     registry: Arc<SocketRegistry>,
     relay: Option<Arc<dyn Relay>>,
     ended: Mutex<EndedSockets>,
+    turns: KeyedSemaphore<Principal>,
     shutdown_token: CancellationToken,
 }
 
@@ -74,6 +77,7 @@ impl HttpSockets {
             signer,
             registry,
             ended: Mutex::default(),
+            turns: KeyedSemaphore::new(REQUESTS_PER_ROUND_MAX, usize::MAX),
             shutdown_token,
         })
     }
@@ -125,6 +129,13 @@ impl HttpSockets {
     /// Returns the number of this gateway's sockets.
     pub(super) fn count(&self) -> usize {
         self.pipes.lock().len()
+    }
+
+    /// Waits in the principal's own line. The runtime gives each task the same share, so a user with 500 busy sockets would
+    /// otherwise get 500.
+    pub(super) async fn wait_for_turn(&self, principal: Principal) {
+        let _permit = self.turns.acquire(principal).await;
+        tokio::task::yield_now().await;
     }
 
     /// Runs a request on the gateway that has its socket. `body` begins with the line of `exchange`. Returns the body of
