@@ -83,6 +83,7 @@ fn page_texts(runs: &Runs, peers: &Results) -> Result<Vec<(&'static str, String)
     let growth = runs.values(Part::Growth)?;
     let recovery = runs.values(Part::Recovery)?;
     let interface_rows: Vec<_> = runs.values(Part::Interfaces)?;
+    let http_rows: Vec<_> = runs.values(Part::Http)?;
     Ok(vec![
         ("origin", runs.origin(Part::value_variants())),
         ("rounds", comparison::rounds(peers)),
@@ -110,6 +111,7 @@ fn page_texts(runs: &Runs, peers: &Results) -> Result<Vec<(&'static str, String)
         ),
         ("ordered", tables::ordered(&runs.values(Part::Ordered)?)),
         ("interfaces", interfaces::table(&interface_rows)),
+        ("http", interfaces::http_table(&http_rows)),
         ("deltas", tables::deltas(runs.values(Part::Deltas)?)),
         ("commands", runs.commands()),
     ])

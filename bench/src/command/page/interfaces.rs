@@ -1,4 +1,4 @@
-//! The table of `bench/interfaces/run`: the CPU time of each interface beside that of its peer.
+//! The tables of `bench/interfaces/run`: the CPU time of each interface beside that of its peer.
 
 use indexmap::{IndexMap, IndexSet};
 use serde::Deserialize;
@@ -21,6 +21,15 @@ pub struct Row {
 struct Side {
     /// The CPU time of an operation in each round.
     cpu_us: Vec<f64>,
+    /// The same in the server.
+    #[serde(default)]
+    server_cpu_us: Vec<f64>,
+    /// The median latency in each round. Only cases over HTTP have any.
+    #[serde(default)]
+    latency_us: Vec<f64>,
+    /// The HTTP requests for a message in each round. Only cases over HTTP have any.
+    #[serde(default)]
+    requests: Vec<f64>,
     /// The number of calls that failed in all rounds.
     failures: u64,
 }
@@ -53,25 +62,88 @@ pub fn table(rows: &[Row]) -> String {
     table.finish()
 }
 
+/// Returns a line for each case over HTTP and each size of message.
+pub fn http_table(rows: &[Row]) -> String {
+    if rows.is_empty() {
+        return NOT_MEASURED.to_owned();
+    }
+    let mut table = Table::new([
+        "Case",
+        "At once",
+        "Bytes",
+        "Client's CPU, µs",
+        "Server's CPU, µs",
+        "Latency, µs",
+        "Requests",
+    ]);
+    for row in rows {
+        let mut cells = vec![integer(row.at_once), integer(row.bytes)];
+        let figures = row.http_cells();
+        cells.extend(figures.unwrap_or([NOT_MEASURED; 4].map(str::to_owned)));
+        table.add(&row.case, cells);
+    }
+    table.finish()
+}
+
+/// Formats the ratios of the rounds, in bold if we lose.
+fn ratio(ours: &[f64], peer: &[f64]) -> Option<String> {
+    let rounds = ours.iter().zip(peer);
+    let ratio = Summary::of(rounds.map(|(ours, peer)| ours / peer)).ok()?;
+    let text = with_range(ratio);
+    if ratio.median > 1.0 {
+        return Some(format!("**{text}**"));
+    }
+    Some(text)
+}
+
+fn median(rounds: &[f64]) -> Option<String> {
+    Some(number(Summary::of(rounds.iter().copied()).ok()?.median))
+}
+
+fn medians(ours: &[f64], peer: &[f64]) -> Option<String> {
+    Some(format!("{} / {}", median(ours)?, median(peer)?))
+}
+
+fn medians_and_ratio(ours: &[f64], peer: &[f64]) -> Option<String> {
+    Some(format!(
+        "{}<br>{}",
+        medians(ours, peer)?,
+        ratio(ours, peer)?
+    ))
+}
+
+/// Returns a further line of a cell for each side that had failures.
+fn failures(ours: &Side, peer: &Side) -> String {
+    let mut text = String::new();
+    for (side, whose) in [(ours, "our"), (peer, "the peer's")] {
+        if side.failures > 0 {
+            text += &format!("<br>{} of {whose} calls failed", integer(side.failures));
+        }
+    }
+    text
+}
+
 impl Row {
     /// Returns our CPU time, and its ratio to the peer's, which is in bold if we lose.
     fn cells(&self) -> Option<[String; 2]> {
         let [ours, peer] = self.sides.as_slice() else {
             return None;
         };
-        let cpu = Summary::of(ours.cpu_us.iter().copied()).ok()?;
-        let rounds = ours.cpu_us.iter().zip(&peer.cpu_us);
-        let ratio = Summary::of(rounds.map(|(ours, peer)| ours / peer)).ok()?;
-        let mut text = with_range(ratio);
-        if ratio.median > 1.0 {
-            text = format!("**{text}**");
-        }
-        for (side, whose) in [(ours, "our"), (peer, "the peer's")] {
-            if side.failures > 0 {
-                text += &format!("<br>{} of {whose} calls failed", integer(side.failures));
-            }
-        }
-        Some([number(cpu.median), text])
+        let text = ratio(&ours.cpu_us, &peer.cpu_us)? + &failures(ours, peer);
+        Some([median(&ours.cpu_us)?, text])
+    }
+
+    /// Returns both sides' CPU time in the client and in the server, their latency, and their requests.
+    fn http_cells(&self) -> Option<[String; 4]> {
+        let [ours, peer] = self.sides.as_slice() else {
+            return None;
+        };
+        Some([
+            medians_and_ratio(&ours.cpu_us, &peer.cpu_us)? + &failures(ours, peer),
+            medians_and_ratio(&ours.server_cpu_us, &peer.server_cpu_us)?,
+            medians_and_ratio(&ours.latency_us, &peer.latency_us)?,
+            medians(&ours.requests, &peer.requests)?,
+        ])
     }
 }
 
@@ -100,6 +172,21 @@ mod tests {
         let expected = [
             "| A | 1 | P | 1.00 | 0.50 | 6.00 | **3.00 (2.00 to 4.00)** |",
             "| B | 1 | P | 1.00 | 1.00<br>4 of our calls failed | not measured | not measured |",
+        ];
+        assert_eq!(Vec::from_iter(text.lines().skip(2)), expected);
+    }
+
+    #[test]
+    fn a_case_over_http_shows_both_sides_and_each_loss() {
+        let ours = json!({ "cpu_us": [1], "server_cpu_us": [6], "latency_us": [8], "requests": [2], "failures": 0 });
+        let peer = json!({ "cpu_us": [2], "server_cpu_us": [3], "latency_us": [8], "requests": [0], "failures": 5 });
+        let row = |sides: &[Value]| json!({ "case": "A", "at_once": 1, "bytes": 100, "peer": "P", "sides": sides });
+        let rows = json!([row(&[ours, peer]), row(&[])]);
+        let text = http_table(&Vec::deserialize(rows).unwrap());
+        let expected = [
+            "| A | 1 | 100 | 1.00 / 2.00<br>0.50<br>5 of the peer's calls failed | 6.00 / 3.00<br>**2.00** \
+             | 8.00 / 8.00<br>1.00 | 2.00 / 0.00 |",
+            "| A | 1 | 100 | not measured | not measured | not measured | not measured |",
         ];
         assert_eq!(Vec::from_iter(text.lines().skip(2)), expected);
     }

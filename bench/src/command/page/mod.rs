@@ -115,7 +115,8 @@ impl<'a> Runner<'a> {
         if parts.contains(&Part::HubTask) {
             output_of(Command::new("perf").arg("--version"))?;
         }
-        if parts.contains(&Part::Interfaces) || parts.contains(&Part::Deltas) {
+        let with_clients = [Part::Interfaces, Part::Http, Part::Deltas];
+        if parts.iter().any(|part| with_clients.contains(part)) {
             // This fails, and says what to do, if the client libraries are not installed.
             output_of(Command::new(repository.join(Part::Interfaces.program())).arg("--help"))?;
         }

@@ -26,6 +26,7 @@ pub enum Part {
     Recovery,
     HubTask,
     Interfaces,
+    Http,
     Peers,
     Durable,
     Compression,
@@ -59,6 +60,7 @@ impl Part {
             Self::Recovery => "recovery",
             Self::HubTask => "hub-task",
             Self::Interfaces => "interfaces",
+            Self::Http => "http",
             Self::Peers => "peers",
             Self::Durable => "durable",
             Self::Compression => "compression",
@@ -71,7 +73,7 @@ impl Part {
         match self {
             Self::Recovery => Some("bench/measure-recovery"),
             Self::HubTask => Some("bench/measure-hub-task"),
-            Self::Interfaces => Some("bench/interfaces/run"),
+            Self::Interfaces | Self::Http => Some("bench/interfaces/run"),
             Self::Deltas => Some("bench/deltas"),
             _ => None,
         }
@@ -95,6 +97,7 @@ impl Part {
             Self::Recovery => "--json --case connections --case deliveries --rounds 3",
             Self::HubTask => "--json --rounds 3",
             Self::Interfaces => "--json --main --rounds 5",
+            Self::Http => "--json --only HTTP --rounds 5",
             Self::Peers => "peers --rounds 7 --warmup 1 --measured 2 --stolen-max 3",
             Self::Durable => "durable --rounds 7 --warmup 1 --measured 2 --stolen-max 3",
             Self::Compression => "compression --rounds 7 --warmup 0.5 --measured 2",
@@ -118,6 +121,7 @@ impl Part {
             Self::Recovery => "--json --case connections --case deliveries --rounds 1",
             Self::HubTask => "--json --rounds 1",
             Self::Interfaces => "--json --main --rounds 1 --scale 0.002",
+            Self::Http => "--json --only HTTP --rounds 1 --scale 0.05",
             Self::Peers => "peers --rounds 1 --warmup 0.05 --measured 0.1 --subscribers-max 10",
             Self::Durable => "durable --rounds 1 --warmup 0.05 --measured 0.1 --subscribers-max 10",
             Self::Compression => {
