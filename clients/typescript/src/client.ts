@@ -225,6 +225,9 @@ export class OncewireClient {
    * it after your server has changed the user's permissions. While the client is
    * offline, the call waits. Calls at the same time share one token.
    *
+   * This method and refused joins together call `getUrl` up to 20 times in a
+   * burst, and then twice a second.
+   *
    * A failed refresh is tried once more after a second. Then the call rejects
    * with one of these errors, or with the error of `getUrl`:
    *
@@ -254,6 +257,11 @@ export class OncewireClient {
    * saved in the client's store. After a restart, call `group` again, and pass
    * `rewind` to get earlier messages. Without `rewind`, the handle then begins
    * with a gap.
+   *
+   * The join needs a role, unless the token lists the group. After `Forbidden`,
+   * the client calls `getUrl`, and tries once more if the new token has other
+   * claims or no roles. If the group was refused in the last 5 seconds, the
+   * client first waits for up to 5 seconds.
    *
    * @typeParam Json - The type that you expect in `message.data.json`.
    *
@@ -342,6 +350,8 @@ export class OncewireClient {
    * for room. For messages that soon become outdated, see the options `latest`
    * and `ttlSeconds`.
    *
+   * After `Forbidden`, the client calls `getUrl`, at most once in 5 seconds.
+   *
    * @throws {@link RefusedError}, for example with the code `Forbidden` if the
    * token lacks the permission. {@link OncewireClient} lists the other errors
    * of a request.
@@ -425,6 +435,9 @@ export class OncewireClient {
    *
    * With a `fileStore`, a message that your loop was handling at a crash or at
    * its end comes again. See {@link ClientOptions.acknowledge | acknowledge}.
+   *
+   * With that store, a message is acknowledged only when every loop has moved
+   * past it. So end a loop that you no longer read, by calling its `return()`.
    *
    * To learn of messages that the client has missed, listen for the event
    * {@link ClientEvents.gap | gap}.
@@ -647,6 +660,13 @@ export class OncewireClient {
    * The worker runs until SIGTERM, SIGINT, `options.signal` or {@link close}
    * stops it. The promise resolves when all handlers have stopped or are stuck.
    *
+   * On SIGTERM or SIGINT, the worker releases the jobs that it has not begun.
+   * After `graceSeconds`, it aborts each `job.signal`, and abandons the job. If
+   * a handler ignores that for 2 seconds, the client gives its job back, and
+   * exits the process. Otherwise, it exits 5 seconds after `work` has returned.
+   * If your application has its own listener for the signal, you must exit
+   * yourself.
+   *
    * @throws {@link RefusedError} or {@link AccessDeniedError}, in the same
    * cases as a loop over a {@link Subscription}.
    * @throws {@link WorkerStuckError} if stuck handlers leave no room for
@@ -677,6 +697,7 @@ export class OncewireClient {
    *
    * The client extends each job's lease until you settle the job. SIGTERM and
    * SIGINT end the loop, unless your application has its own listener for them.
+   * In such a listener, call {@link close} or {@link suspend}.
    *
    * @example
    * ```ts

@@ -44,6 +44,10 @@ export interface ClientOptions {
    * the token. While attempts to resume the session keep failing, the client
    * also calls `getUrl` every 20 to 40 seconds.
    *
+   * A refresh comes between two thirds and five sixths of the token's lifetime,
+   * and after a revocation. When a tab becomes visible, wakes or comes back
+   * online, the client switches to a new token if its permissions differ.
+   *
    * If `getUrl` gives no URL, the client reacts as follows:
    *
    * - `null` or the status 403 stops the client with an `AccessDeniedError`.
@@ -147,6 +151,9 @@ export interface ClientOptions {
    * timeout, the client replaces the WebSocket. The client also reconnects if
    * its requests get no acknowledgements for 6 timeouts. It waits longer while a
    * large message may be on its way.
+   *
+   * When a tab becomes visible or comes back online, the client checks its
+   * connection at once.
    */
   responseTimeoutMs?: number;
 }
@@ -166,6 +173,10 @@ export interface PublishOptions extends MessageOptions, StateOption {
    * waiting one. If a value is replaced or expires, its call resolves with
    * `dropped: true`. The gateway replaces this session's earlier value too,
    * for each member that has not acknowledged it.
+   *
+   * A later publish or transaction to the group waits for these values, so that
+   * it arrives last. But a worker completes its job without waiting for values
+   * that a full job queue refuses, because that is what makes room.
    *
    * If a session is lost, and the gateway has no record of what that session
    * executed, the client sends the newest value again. That value may then
@@ -210,7 +221,8 @@ export interface PublishResult {
   duplicate: boolean;
   /**
    * The request's position in the hub's log. It is set only if the group's
-   * history keeps the message.
+   * history keeps the message. It is absent if a lost session had executed the
+   * request.
    */
   position?: string;
   /**
@@ -499,6 +511,11 @@ export interface ClientEvents {
    *   {@link ClientOptions.transport | transport} reaches it.
    * - The client takes no more messages for now, because 60,000 messages or
    *   64 MiB are unprocessed.
+   *
+   * While the client takes no messages, its handles and workers get nothing
+   * either, but its requests still work. It continues when half of the messages
+   * are processed. Only `latest` values, or an outbox with raised limits, can
+   * fill the client that far.
    *
    * Without a listener, the client logs the error to the console. An error that
    * repeats is logged only once, until the client next connects or refreshes

@@ -70,6 +70,10 @@ export interface ChatOptions
  *
  * `status` describes this user's last question. `regenerate` asks that question
  * again, unless you pass a `messageId`.
+ *
+ * While `isLoading` is true, `sendMessage` waits for the chat's history. To
+ * edit a question, pass its `messageId` to `sendMessage`. An edit or
+ * `regenerate` removes this user's later questions and their answers.
  */
 export interface ChatResult
   extends

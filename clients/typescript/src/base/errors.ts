@@ -123,6 +123,9 @@ export class OutcomeUnknownError extends Error {
  * - Resending the message would break the order of your messages.
  * - `getUrl` has returned a URL for another user.
  *
+ * All unanswered requests also get this error if the client loses 32 sessions
+ * in a row, each before it could send anything.
+ *
  * @example
  * ```ts
  * import { SessionLostError } from "oncewire-client";
@@ -264,6 +267,9 @@ export class MessagesDroppedError extends Error {
  * The gateway has refused the URL that `getUrl` returned, for example because
  * the token is invalid.
  *
+ * If the status does not come from the gateway, as with a proxy's 404,
+ * `start` keeps trying instead.
+ *
  * Browsers hide the HTTP status when a WebSocket is refused. So in a browser,
  * this error occurs only for a token refresh, with the status 401, or with the
  * transport `"http"`.
@@ -348,6 +354,10 @@ export function interruptedBy(reason: Error): Error {
 /**
  * The client can't read or write its store, where it saves its session. The
  * property `cause` has the underlying error, if there is one.
+ *
+ * A damaged store makes `start` reject, and stays unchanged. While the disk is
+ * full, the client emits `error`, and sends no new requests until there is
+ * room.
  *
  * @example
  * ```ts

@@ -30,6 +30,14 @@ import { StreamReader, type StreamText } from "./stream_reader.js";
  * If your server removes the session from the group, the handle stays open, and
  * the client emits the event {@link ClientEvents.gap | gap} with an `error`.
  *
+ * The handle ends with `Forbidden` instead if the client was offline, and comes
+ * back with a token that takes any group away. The client then can't tell
+ * whether your server or the token has removed it.
+ *
+ * If your server has added the session to a group that you also read with
+ * `messages()`, a lost session ends the group only for `messages()`. The gap
+ * then has an `error`, although the handle joins again.
+ *
  * @example
  * ```ts
  * const lobby = client.group("lobby");

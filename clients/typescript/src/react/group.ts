@@ -58,6 +58,11 @@ const RETRY_MS = { first: 500, max: 30_000 };
  * messages. The hook runs one callback at a time, in order, and keeps no list
  * of messages. So a message that arrives while `onResync` loads waits for it.
  *
+ * After a failed callback, the delay before `onResync` grows from half a second
+ * to 30 seconds. When the group changes or the component unmounts, the hook
+ * drops the waiting calls, and a running call finishes before the next group's
+ * first. After a refused join, the hook calls neither callback.
+ *
  * @param group - The group's name. With `null` or `undefined`, the hook joins
  * no group.
  * @throws `TypeError` if `onResync` is missing, or an option is unknown.

@@ -53,6 +53,8 @@ export interface MessagesResult<Json = any> extends MessageList<Json> {
    * Loads a page of older messages, and puts them at the start of `messages`
    * (pagination). The promise rejects only if the option `fetchHistory` is
    * missing. Other failures set `error`.
+   *
+   * A stream that is unfinished in such a page fails with the error `Gap`.
    */
   loadOlder(): Promise<void>;
 }
@@ -177,6 +179,9 @@ const NOBODY: PresenceResult = { members: [], suspended: false };
 /**
  * Returns who is in a group (presence). Without the option `metadata`, the hook
  * only watches, and does not join the group.
+ *
+ * If your server removes the session from all groups, the hook fails with
+ * `Forbidden`. To recover, mount its component again.
  *
  * @example
  * ```tsx

@@ -26,6 +26,10 @@ export interface MessageOptions {
    * For a `publish` without the option `state`, the time begins at your call.
    * If it runs out before the gateway has the message, the call rejects with the
    * code `Expired`.
+   *
+   * If the client has already sent or restored the message, the call waits for
+   * a connection, because only the gateway knows whether it arrived in time.
+   * For a transaction or with `state`, the time begins at the gateway.
    */
   ttlSeconds?: number;
 }

@@ -6,6 +6,10 @@ import { ERROR_CODE_HEADER, isGatewayCode } from "../wire/responses.js";
  * The gateway was unreachable or busy for all of `retrySeconds`. The call has
  * changed nothing, so you can safely repeat it.
  *
+ * Deno and workerd don't reveal whether a failed request was sent. There, a
+ * change to an unreachable gateway fails with {@link OutcomeUnknownError}
+ * instead. In Bun, that holds for PUT and DELETE requests.
+ *
  * @example
  * ```ts
  * import { UnavailableError } from "oncewire-client/server";

@@ -55,6 +55,13 @@ const SETTINGS = [
  * - {@link OutcomeUnknownError}: the call may or may not have taken effect.
  * - `TypeError`: an argument or the connection string is invalid.
  *
+ * If the runtime forbids a request, as `fetch` does for port 6000, the call
+ * rejects at once with the runtime's error.
+ *
+ * A `Hub` sends up to 100 requests at a time, not counting streams and
+ * `request`. Further calls wait, and use up their retry time only while the
+ * gateway answers nobody. In Cloudflare Workers, the runtime's limit applies.
+ *
  * @example
  * ```ts
  * import { Hub } from "oncewire-client/server";

@@ -13,6 +13,10 @@ export interface HubOptions {
   /**
    * For how many seconds a failing call is retried. The default is 10. To retry
    * without a limit, pass `Infinity`.
+   *
+   * With the default, the first attempt has 5 seconds, and the next has 10. A
+   * large request gets up to 10 more for its upload. The `Hub` logs a warning
+   * when it retries, at most once in 30 seconds.
    */
   retrySeconds?: number;
 }
@@ -128,8 +132,13 @@ export interface GroupPublishOptions extends PublishOptions {
    *
    * For each group, a `Hub` sends one such value at a time, and keeps at most
    * one more waiting. A newer value replaces the waiting one, whose call
-   * resolves with `dropped: true`. So you need not await each call. A later
-   * `publish` without `latest` to the same group waits for both values.
+   * resolves with `dropped: true`. A later `publish` without `latest` to the
+   * same group waits for both values, and a later value waits for that call.
+   *
+   * An older value never overtakes a newer one, even after a failed or aborted
+   * call, which the `Hub` remembers for up to 10,000 groups. So a process that
+   * keeps running need not await each call. On a serverless host, await it, or
+   * pass it to `waitUntil`.
    *
    * In Cloudflare Workers, no call waits for another. There, await each call to
    * keep the order.
