@@ -48,7 +48,7 @@ async function startSample(t, name, via) {
     path.join(cwd, "node_modules/oncewire-client"),
   );
   const guide = await readFile(
-    repositoryFile("docs/clients/oncewire-typescript-in-depth.md"),
+    repositoryFile("docs/clients/oncewire-typescript.md"),
     "utf8",
   );
   const file = `${name}.mjs`;

@@ -28,9 +28,8 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
   };
   for (const [name, word] of Object.entries(samples))
     await reader.paste(`${name}.mjs`, guide.block("js", word));
-  const inDepth = page("docs/clients/oncewire-typescript-in-depth.md");
   for (const name of ["producer", "consumer"])
-    await reader.paste(`${name}.mjs`, inDepth.block("js", `${name}-session`));
+    await reader.paste(`${name}.mjs`, guide.block("js", `${name}-session`));
   await dev(
     reader,
     guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd(),
@@ -46,7 +45,7 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
   await reader.paste("hello.mjs", inProtobuf);
   assert.deepEqual(await start("hello").done(), ["ada: hello"]);
 
-  await reader.paste("status.mjs", inDepth.block("js", 'on("status"'));
+  await reader.paste("status.mjs", guide.block("js", 'on("status"'));
   const states = await start("status").done();
   assert.deepEqual(states, ["connecting", "connected", "closed"]);
 
@@ -81,7 +80,7 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
 
 test("the guide's consumer skips malformed orders", async (t) => {
   const { reader, env } = await withOurClients(t);
-  const guide = page("docs/clients/oncewire-typescript-in-depth.md");
+  const guide = page("docs/clients/oncewire-typescript.md");
   await reader.paste("consumer.mjs", guide.block("js", "consumer-session"));
   const consumer = reader.run("exec node consumer.mjs", { env });
   await consumer.printed(/^waiting for orders$/);
@@ -101,7 +100,7 @@ for (const [outcome, kept] of [
       t,
       `[[hubs."chat".history]]\ngroups = "orders"\nmessages_max = ${kept}`,
     );
-    const guide = page("docs/clients/oncewire-typescript-in-depth.md");
+    const guide = page("docs/clients/oncewire-typescript.md");
     for (const name of ["producer", "consumer"])
       await reader.paste(`${name}.mjs`, guide.block("js", `${name}-session`));
     const start = (name) => reader.run(`exec node ${name}.mjs`, { env });
