@@ -170,7 +170,10 @@ fn flood(
     let started_at = Instant::now();
     let swarm = Swarm::start(endpoint, &site.handler, last);
     let is_reached = swarm.await_goal(args.deadline);
-    if is_reached {
+    if is_reached && kind.setup == Setup::Uploads {
+        // The bystanders' uploads never let the gateway stop writing.
+        thread::sleep(args.hold);
+    } else if is_reached {
         hold(args, site, &swarm)?;
     }
     let held_until = Instant::now();
