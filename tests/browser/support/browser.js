@@ -89,10 +89,10 @@ export class Browser {
     return browser;
   }
 
-  /** Puts `handler` between the page and the gateway. */
+  /** Puts `handler` between the page and the gateway. The client's check passes it, so the client stays on WebSockets. */
   async routeSockets(page, handler) {
     this.routesSockets = true;
-    await page.routeWebSocket(/client/, handler);
+    await page.routeWebSocket(/client(?!.*=check$)/, handler);
   }
 
   async page() {
