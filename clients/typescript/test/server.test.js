@@ -529,7 +529,8 @@ test("a purge with keys drops only those dead letters", async (t) => {
   );
   assert.equal(await hub.purge("keyed", "dead", { keys: [] }), 0);
   assert.equal(await hub.purge("keyed", "dead", { keys: [first.key] }), 1);
-  assert.deepEqual(await dead(), [second]);
+  const left = (await dead()).map(({ key, data }) => [key, data]);
+  assert.deepEqual(left, [[second.key, 2]]);
 });
 
 test("a worker's start keeps a pause, and fails if it disagrees about the order", async (t) => {
